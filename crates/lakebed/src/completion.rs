@@ -107,8 +107,8 @@ async fn names(
         }
         (Kind::Branch, None) => {
             let mut names = Vec::new();
-            if let Ok(tier) = client::tier_named(&args, tenant).await {
-                let branches = listing::branches(controller, &tier.tenant, false).await;
+            if let Ok((_, tenant)) = client::tier_named(&args, tenant).await {
+                let branches = listing::branches(controller, &tenant, false).await;
                 names.extend(branches.into_iter().flatten().map(|branch| branch.name));
             }
             // `default/` must not get in the way of `dev`.
@@ -129,7 +129,7 @@ async fn names(
                 .map(|tenant| format!("{tenant}/"))
                 .unwrap_or_default();
             let request = v1::ListSnapshotsRequest {
-                tenant: client::tier_named(&args, tenant).await?.tenant,
+                tenant: client::tier_named(&args, tenant).await?.1,
                 page_size: MAX_NAMES as u32,
                 ..Default::default()
             };

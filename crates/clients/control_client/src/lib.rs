@@ -2,7 +2,7 @@
 //!
 //! * [`controllers`]: the client that chooses a controller and fails over. It is built on [`controller`], a connection to
 //!   one of them, and [`hedge`].
-//! * [`listing`]: paged lists. [`backups`]: the controllers' state in object storage.
+//! * [`listing`]: paged lists. [`lookup`]: one tenant or branch. [`backups`]: the controllers' state in object storage.
 //! * [`recoveries`]: which of a leader and a recovery takes effect.
 //! * [`named`], [`branch`]: a branch by name, and what its proposers and readers need to know about it.
 //! * [`endpoint`]: connection strings and passwords.
@@ -23,6 +23,7 @@ pub mod endpoint;
 pub mod health;
 pub mod hedge;
 pub mod listing;
+pub mod lookup;
 pub mod meter;
 pub mod named;
 pub mod operations;

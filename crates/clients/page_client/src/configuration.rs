@@ -5,9 +5,9 @@ mod edit;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use lakebed_control_client::Branch;
 use lakebed_control_client::branch::{Placement, ShardAddress};
 use lakebed_control_client::controller::Client;
+use lakebed_control_client::{Branch, lookup};
 use lakebed_pgconf::{Configuration, managed};
 use lakebed_proto::v1;
 use lakebed_types::Lsn;
@@ -68,12 +68,7 @@ impl Stored {
     /// # Errors
     /// The branch does not exist, or its pageserver does not respond.
     pub async fn read(mut controller: Client, tenant: &str, name: &str) -> Result<Stored, Status> {
-        let request = v1::ResolveBranchRequest {
-            tenant: tenant.to_owned(),
-            branch: name.to_owned(),
-            read_only: true,
-        };
-        let resolved = controller.resolve_branch(request).await?;
+        let resolved = lookup::branch(&mut controller, tenant, name).await?;
         // `name` may be the ID of a timeline.
         let names = v1::GetSafekeepersRequest {
             tenant: tenant.to_owned(),

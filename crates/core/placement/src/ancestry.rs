@@ -281,7 +281,7 @@ impl Ancestry {
     pub(crate) fn settle(&mut self, state: &State) {
         self.0.retain(|id, (tenant, row)| {
             let find = |id| {
-                let found = state.tenants.get(tenant)?.timelines.get(&id)?;
+                let found = state.timeline(*tenant, id)?;
                 (found.state != TimelineState::Deleting).then_some(found)
             };
             let Some(own) = find(*id) else { return false };

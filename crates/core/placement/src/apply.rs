@@ -430,33 +430,7 @@ impl State {
         }
         self.all_registered(&safekeepers, NodeRole::Safekeeper)?;
         self.none_draining(&safekeepers)?;
-        Ok(Timeline {
-            state: TimelineState::Importing,
-            parent: None,
-            detaching: false,
-            start_lsn: Lsn::INVALID,
-            start_last_record: Lsn::INVALID,
-            consistent_lsn: Lsn::INVALID,
-            safekeepers: SafekeeperSet {
-                generation: Generation(1),
-                current: safekeepers,
-                next: None,
-            },
-            created_on: BTreeSet::new(),
-            settled_generation: Generation::default(),
-            leaving: BTreeSet::new(),
-            joining: None,
-            attempts: 0,
-            timed_out: None,
-            created_unix_micros: self.clock_unix_micros,
-            horizon: Horizon::default(),
-            expires_unix_micros: None,
-            protected: false,
-            deleted: None,
-            pinned: false,
-            request: None,
-            endpoints: BTreeMap::new(),
-        })
+        Ok(importing_root(safekeepers, self.clock_unix_micros))
     }
 
     fn finish_import(
@@ -465,13 +439,7 @@ impl State {
         (start_lsn, start_last_record, consistent_lsn): (Lsn, Lsn, Lsn),
         cluster: ClusterIdentity,
     ) -> Applied {
-        let tenant = self.tenant_mut(id)?;
-        if tenant.state == TenantState::Deleting {
-            return Err(Rejection::TenantIs {
-                name: tenant.name.clone(),
-                state: tenant.state,
-            });
-        }
+        let tenant = self.tenant_to_stay(id)?;
         check_import((start_lsn, start_last_record, consistent_lsn), cluster)?;
         // At most one is: the tenant's first one. A branch that is being imported has a parent.
         let importing = |timeline: &&mut Timeline| {
@@ -522,12 +490,7 @@ impl State {
         let Some(tenant) = self.tenants.get(&id) else {
             return Ok(Outcome::Unchanged);
         };
-        if tenant.state != TenantState::Deleting {
-            return Err(Rejection::TenantIs {
-                name: tenant.name.clone(),
-                state: tenant.state,
-            });
-        }
+        tenant.require(TenantState::Deleting)?;
         if !tenant.timelines.is_empty() || !tenant.former.is_empty() {
             return Err(Rejection::NotEmpty);
         }
@@ -551,6 +514,36 @@ impl State {
             .timelines
             .get_mut(&timeline)
             .ok_or(Rejection::NoTimeline(timeline))
+    }
+}
+
+fn importing_root(safekeepers: BTreeSet<NodeId>, created_unix_micros: i64) -> Timeline {
+    Timeline {
+        state: TimelineState::Importing,
+        parent: None,
+        detaching: false,
+        start_lsn: Lsn::INVALID,
+        start_last_record: Lsn::INVALID,
+        consistent_lsn: Lsn::INVALID,
+        safekeepers: SafekeeperSet {
+            generation: Generation(1),
+            current: safekeepers,
+            next: None,
+        },
+        created_on: BTreeSet::new(),
+        settled_generation: Generation::default(),
+        leaving: BTreeSet::new(),
+        joining: None,
+        attempts: 0,
+        timed_out: None,
+        created_unix_micros,
+        horizon: Horizon::default(),
+        expires_unix_micros: None,
+        protected: false,
+        deleted: None,
+        pinned: false,
+        request: None,
+        endpoints: BTreeMap::new(),
     }
 }
 

@@ -254,10 +254,7 @@ impl Timeline {
 impl State {
     /// The endpoints of all branches that are not deleted. Those of deleted ones give up their names.
     pub fn endpoints(&self) -> impl Iterator<Item = Located<'_>> {
-        let tenants = self
-            .tenants
-            .iter()
-            .filter(|(_, tenant)| tenant.purge_unix_micros.is_none());
+        let tenants = self.live_tenants();
         let lake = self.lake();
         tenants.flat_map(move |(tenant_id, tenant)| {
             let is_live =

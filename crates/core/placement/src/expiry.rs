@@ -44,10 +44,7 @@ pub fn has_work(state: &State, operations: &Operations, timeline: TimelineId) ->
 }
 
 fn may_expire(state: &State, operations: &Operations, (tenant, id): (TenantId, TimelineId)) -> bool {
-    let found = state
-        .tenants
-        .get(&tenant)
-        .and_then(|tenant| tenant.timelines.get(&id));
+    let found = state.timeline(tenant, id);
     found.is_some_and(|found| {
         found.state == TimelineState::Active
             && found.deleted.is_none()

@@ -6,7 +6,7 @@
 mod copies;
 mod table;
 
-use lakebed_types::{Generation, Lsn, NodeId, TenantId, TimelineId};
+use lakebed_types::{Generation, Lsn, NodeId, TimelineId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -200,7 +200,7 @@ impl Follower {
 
     /// Whether neither its branch nor its tenant is deleted.
     pub fn is_live(&self, state: &State) -> bool {
-        is_live(state, self.branch.tenant, self.branch.timeline)
+        state.is_live(self.branch.tenant, self.branch.timeline)
     }
 
     /// A change that applies only while the row has its present epoch.
@@ -211,15 +211,6 @@ impl Follower {
             edit: Box::new(edit),
         }
     }
-}
-
-fn is_live(state: &State, tenant: TenantId, timeline: TimelineId) -> bool {
-    let tenant = state
-        .tenants
-        .get(&tenant)
-        .filter(|found| found.purge_unix_micros.is_none());
-    let found = tenant.and_then(|tenant| tenant.timelines.get(&timeline));
-    found.is_some_and(|found| found.deleted.is_none() && found.state != crate::TimelineState::Deleting)
 }
 
 /// A change of the table.

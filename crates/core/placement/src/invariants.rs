@@ -28,12 +28,8 @@ pub fn check(state: &State) -> Checked {
         distinct(state.nodes.keys().filter_map(|node| state.address(*node))),
         "an address belongs to one node",
     )?;
-    let named = state
-        .tenants
-        .values()
-        .filter(|tenant| tenant.purge_unix_micros.is_none());
     require(
-        distinct(named.map(|tenant| &tenant.name)),
+        distinct(state.live_tenants().map(|(_, tenant)| &tenant.name)),
         "tenant names are unique",
     )?;
     require(

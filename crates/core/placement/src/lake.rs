@@ -266,10 +266,7 @@ impl State {
         let (CopyState::Running(Some(id)) | CopyState::Done(id)) = job.copy else {
             return None;
         };
-        let tenant = self
-            .tenants
-            .get(&id)
-            .filter(|tenant| tenant.purge_unix_micros.is_none())?;
+        let tenant = self.live_tenant(id)?;
         let timeline = *tenant.branches.get(&COPY_BRANCH.parse::<Name>().ok()?)?;
         let mut endpoints = self.timeline_endpoints(id, timeline);
         endpoints.find(|found| found.endpoint.mode == Mode::Primary)

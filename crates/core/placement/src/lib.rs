@@ -54,6 +54,7 @@ pub mod invariants;
 pub mod lake;
 pub mod limits;
 pub mod liveness;
+mod lookup;
 pub mod name;
 pub mod operation;
 pub mod plan;

@@ -69,12 +69,8 @@ impl Platforms {
     }
 
     pub(crate) fn settle(&mut self, state: &State) {
-        self.0.retain(|id, (tenant, _)| {
-            state
-                .tenants
-                .get(tenant)
-                .is_some_and(|tenant| tenant.timelines.contains_key(id))
-        });
+        self.0
+            .retain(|id, (tenant, _)| state.timeline(*tenant, *id).is_some());
     }
 
     pub(crate) fn absorb(&mut self, other: Platforms) {

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::endpoint::{EndpointChange, EndpointName, Located, MAX_PER_BRANCH, Mode};
 use crate::state::is_default;
-use crate::{Outcome, Rejection, State, Timeline};
+use crate::{Outcome, Rejection, State};
 use readers::Group;
 pub use readers::with_access_of;
 
@@ -221,7 +221,9 @@ impl Policies {
         let mut strays = Vec::new();
         for (&timeline, rows) in &mut self.0 {
             let gone = rows.extract_if(.., |name, row| {
-                let endpoint = timeline_of(state, row.tenant, timeline).and_then(|it| it.endpoints.get(name));
+                let endpoint = state
+                    .timeline(row.tenant, timeline)
+                    .and_then(|it| it.endpoints.get(name));
                 endpoint.is_none_or(|endpoint| endpoint.id != row.id)
             });
             strays.extend(gone.map(|(name, row)| (timeline, name, row)));
@@ -257,12 +259,8 @@ impl Policies {
     }
 }
 
-fn timeline_of(state: &State, tenant: TenantId, timeline: TimelineId) -> Option<&Timeline> {
-    state.tenants.get(&tenant)?.timelines.get(&timeline)
-}
-
 fn name_of(state: &State, tenant: TenantId, timeline: TimelineId, id: u64) -> Option<EndpointName> {
-    let mut endpoints = timeline_of(state, tenant, timeline)?.endpoints.iter();
+    let mut endpoints = state.timeline(tenant, timeline)?.endpoints.iter();
     endpoints.find_map(|(name, endpoint)| (endpoint.id == id).then(|| name.clone()))
 }
 

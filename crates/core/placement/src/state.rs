@@ -391,7 +391,9 @@ pub struct Lease {
     pub expires_unix_micros: i64,
 }
 
-fn identified(shards: &[ShardPlacement]) -> impl Iterator<Item = (ShardIdentity, ShardPlacement)> + '_ {
+pub(crate) fn identified(
+    shards: &[ShardPlacement],
+) -> impl Iterator<Item = (ShardIdentity, ShardPlacement)> + '_ {
     let count = u8::try_from(shards.len()).ok().and_then(ShardCount::new);
     let identified = move |(index, placed): (ShardIndex, &ShardPlacement)| {
         let shard = count.and_then(|count| ShardIdentity::new(index, count));

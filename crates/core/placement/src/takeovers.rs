@@ -48,7 +48,7 @@ impl Assignment {
 
     /// The present assignment of a timeline's primary.
     pub fn of_primary(state: &State, tenant: TenantId, timeline: TimelineId) -> Option<Assignment> {
-        let timeline = state.tenants.get(&tenant)?.timelines.get(&timeline)?;
+        let timeline = state.timeline(tenant, timeline)?;
         let primary = timeline.endpoints.get(timeline.primary()?)?;
         Some(Assignment::new(
             primary.id,
@@ -188,12 +188,8 @@ impl Takeovers {
 
     /// Removes the rows of timelines that `state` does not have.
     pub(crate) fn settle(&mut self, state: &State) {
-        self.0.retain(|timeline, takeover| {
-            state
-                .tenants
-                .get(&takeover.tenant)
-                .is_some_and(|tenant| tenant.timelines.contains_key(timeline))
-        });
+        self.0
+            .retain(|timeline, takeover| state.timeline(takeover.tenant, *timeline).is_some());
     }
 
     pub(crate) fn absorb(&mut self, other: Takeovers) {

@@ -38,10 +38,7 @@ pub struct Store {
 }
 
 fn refusal(address: &str, reason: impl ToString) -> BlobError {
-    let address = match (address.split_once("://"), address.rsplit_once('@')) {
-        (Some((scheme, _)), Some((_, rest))) if scheme != "file" => format!("{scheme}://***@{rest}"),
-        _ => address.to_owned(),
-    };
+    let address = lakebed_blobstore::address::without_credentials(address);
     let reason = reason.to_string();
     BlobError::Address { address, reason }
 }

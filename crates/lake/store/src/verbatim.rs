@@ -5,11 +5,11 @@
 //! encoding. It needs a client of its own, because `BlobStore` does not expose one.
 
 use std::fmt;
-use std::str::FromStr;
 use std::sync::Arc;
 
 use async_trait::async_trait;
 use futures::stream::{self, BoxStream, StreamExt};
+use lakebed_blobstore::address::{no_retries, settings};
 use lakebed_blobstore::{BlobStore, Limits};
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::azure::MicrosoftAzureBuilder;
@@ -19,7 +19,7 @@ use object_store::multipart::{MultipartStore, PartId};
 use object_store::path::Path;
 use object_store::{
     Attributes, ClientOptions, CopyOptions, GetOptions, GetResult, ListResult, MultipartId, MultipartUpload,
-    ObjectMeta, ObjectStore, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result, RetryConfig,
+    ObjectMeta, ObjectStore, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
 };
 
 use crate::root::{Root, Scheme};
@@ -68,14 +68,6 @@ fn options() -> ClientOptions {
     ClientOptions::new().with_timeout(Limits::default().attempt)
 }
 
-/// The caller retries.
-fn no_retries() -> RetryConfig {
-    RetryConfig {
-        max_retries: 0,
-        ..RetryConfig::default()
-    }
-}
-
 pub(crate) fn s3(root: &Root, parameters: Option<&str>, environment: &[(String, String)]) -> AmazonS3Builder {
     let mut builder = AmazonS3Builder::new().with_client_options(options());
     for (key, value) in settings(environment, "aws_") {
@@ -107,14 +99,6 @@ pub(crate) fn azure(root: &Root, environment: &[(String, String)]) -> MicrosoftA
         builder = builder.with_config(key, value);
     }
     builder.with_container_name(&root.bucket).with_retry(no_retries())
-}
-
-fn settings<K: FromStr>(environment: &[(String, String)], prefix: &str) -> Vec<(K, String)> {
-    let setting = |(key, value): &(String, String)| {
-        let key = Some(key.to_ascii_lowercase()).filter(|key| key.starts_with(prefix))?;
-        Some((key.parse().ok()?, value.clone()))
-    };
-    environment.iter().filter_map(setting).collect()
 }
 
 /// Decodes the names that it is given. Listings return exact names.

@@ -1,15 +1,14 @@
 //! Listing and draining agents.
 
-use anyhow::{anyhow, ensure};
+use anyhow::ensure;
 use lakebed_controller::http::AgentLoad;
 use lakebed_proto::v1;
 use lakebed_proto::v1::agent_placement_client::AgentPlacementClient;
 use lakebed_transport::connect_lazy;
 use serde_json::{Value, json};
-use tonic::Code;
 
 use super::node::poll;
-use super::{controller, status, told};
+use super::{channel, controller, reply, status, too_old};
 use crate::cli::ClientArgs;
 
 pub fn json_of(load: &v1::AgentLoad) -> Value {
@@ -19,7 +18,7 @@ pub fn json_of(load: &v1::AgentLoad) -> Value {
 async fn loads(address: &str) -> anyhow::Result<Vec<v1::AgentLoad>> {
     let mut client = AgentPlacementClient::new(connect_lazy(address)?);
     let listed = client.list_agents(v1::ListAgentsRequest {}).await;
-    Ok(listed.map_err(told)?.into_inner().agents)
+    Ok(reply(listed)?.agents)
 }
 
 /// The agents, with their load if the controller at `address` reports it. Older releases do not.
@@ -57,15 +56,11 @@ pub async fn drain(
     as_json: bool,
 ) -> anyhow::Result<()> {
     let name = request.name.clone();
-    let mut client = AgentPlacementClient::new(connect_lazy(&controller(args).await?.0)?);
-    let begun = client
-        .drain_agent(request)
-        .await
-        .map_err(|status| match status.code() {
-            Code::Unimplemented => anyhow!("the controllers are too old to drain an agent; upgrade them"),
-            _ => told(status),
-        });
-    let mut load = begun?.into_inner();
+    let mut client = AgentPlacementClient::new(channel(args).await?);
+    let begun = client.drain_agent(request).await;
+    let mut load = begun
+        .map_err(|status| too_old("to drain an agent", status))?
+        .into_inner();
     if load.draining && seconds > 0 {
         poll(args, seconds, async |_| {
             let mut all = loads(&controller(args).await?.0).await?.into_iter();

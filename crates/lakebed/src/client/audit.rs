@@ -6,7 +6,7 @@ use lakebed_controller::http::shapes;
 use lakebed_input::rfc3339;
 use lakebed_proto::v1;
 
-use super::{addresses, controller, told};
+use super::{addresses, controller, reply};
 use crate::cli::AuditArgs;
 use crate::output;
 
@@ -25,11 +25,7 @@ pub async fn run(args: AuditArgs, as_json: bool) -> anyhow::Result<()> {
     let (mut controller, mut records) = (controller(&args.client).await?.1, Vec::new());
     let last = loop {
         request.page_size = PAGE_SIZE.min(args.limit - records.len() as u32);
-        let mut page = controller
-            .list_audit(request.clone())
-            .await
-            .map_err(told)?
-            .into_inner();
+        let mut page = reply(controller.list_audit(request.clone()).await)?;
         records.append(&mut page.records);
         if page.next_page_token.is_empty() || records.len() >= args.limit as usize {
             break page;

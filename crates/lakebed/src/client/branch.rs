@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 use indicatif::HumanBytes;
+use lakebed_control_client::controller::Client;
 use lakebed_control_client::listing;
 use lakebed_controller::http::Branch;
 use lakebed_input::Seconds;
@@ -14,7 +15,7 @@ use lakebed_types::TimelineId;
 use serde_json::{Value, json};
 
 use super::tenant::window_text;
-use super::{Tier, deletion, endpoint, in_time, point, table, tier_named, tier_of, told};
+use super::{deletion, endpoint, in_time, point, reply, table, tier_named, tier_of, told};
 use crate::cli::BranchCommand;
 use crate::connection::Connection;
 use crate::output;
@@ -37,13 +38,7 @@ pub async fn run(command: BranchCommand, as_json: bool) -> anyhow::Result<()> {
         } => {
             // Either name may carry the tenant.
             let qualified = if name.contains('/') { &name } else { &from };
-            let (
-                Tier {
-                    mut controller,
-                    tenant,
-                },
-                _,
-            ) = tier_of(&client, qualified).await?;
+            let (mut controller, tenant, _) = tier_of(&client, qualified).await?;
             let (name, from) = (super::within(&tenant, &name)?, super::within(&tenant, &from)?);
             let connection = client
                 .connect
@@ -89,7 +84,7 @@ pub async fn run(command: BranchCommand, as_json: bool) -> anyhow::Result<()> {
             deleted,
             client,
         } => {
-            let tenant = tier_named(&client, tenant).await?.tenant;
+            let tenant = tier_named(&client, tenant).await?.1;
             let entries = super::branch_tree::list(&client, &tenant, deleted).await?;
             match as_json {
                 true if output::is_api() => output::list(entries.into_iter().map(Branch::from)),
@@ -107,8 +102,8 @@ pub async fn run(command: BranchCommand, as_json: bool) -> anyhow::Result<()> {
             no_wait,
             client,
         } => {
-            let (mut tier, branch) = tier_of(&client, &branch).await?;
-            let branch = detach(&mut tier, branch, !no_wait).await?;
+            let (mut controller, tenant, branch) = tier_of(&client, &branch).await?;
+            let branch = detach(&mut controller, &tenant, branch, !no_wait).await?;
             if as_json {
                 show(&[branch], true);
             }
@@ -133,62 +128,39 @@ pub async fn run(command: BranchCommand, as_json: bool) -> anyhow::Result<()> {
             new_name,
             client,
         } => {
-            let (
-                Tier {
-                    mut controller,
-                    tenant,
-                },
-                branch,
-            ) = tier_of(&client, &name).await?;
+            let (mut controller, tenant, branch) = tier_of(&client, &name).await?;
             let request = v1::UndeleteBranchRequest {
                 name: super::within(&tenant, &new_name.unwrap_or_default())?,
                 tenant,
                 branch,
             };
-            show(
-                &[controller
-                    .undelete_branch(request)
-                    .await
-                    .map_err(told)?
-                    .into_inner()],
-                as_json,
-            );
+            show(&[reply(controller.undelete_branch(request).await)?], as_json);
         }
         BranchCommand::Protect { name, off, client } => {
-            let (
-                Tier {
-                    mut controller,
-                    tenant,
-                },
-                branch,
-            ) = tier_of(&client, &name).await?;
+            let (mut controller, tenant, branch) = tier_of(&client, &name).await?;
             let request = v1::ProtectBranchRequest {
                 tenant,
                 branch,
                 protected: !off,
             };
-            show(
-                &[controller
-                    .protect_branch(request)
-                    .await
-                    .map_err(told)?
-                    .into_inner()],
-                as_json,
-            );
+            show(&[reply(controller.protect_branch(request).await)?], as_json);
         }
     }
     Ok(())
 }
 
 /// Begins it, and waits for its end if wanted. What happens goes to standard error.
-async fn detach(tier: &mut Tier, name: String, wait: bool) -> anyhow::Result<v1::BranchInfo> {
-    let Tier { controller, tenant } = tier;
+async fn detach(
+    client: &mut Client,
+    tenant: &str,
+    name: String,
+    wait: bool,
+) -> anyhow::Result<v1::BranchInfo> {
     let request = v1::DetachBranchRequest {
-        tenant: tenant.clone(),
+        tenant: tenant.to_owned(),
         branch: name.clone(),
     };
-    let begun = controller.detach_branch(request).await.map_err(told)?;
-    let begun = begun.into_inner();
+    let begun = reply(client.detach_branch(request).await)?;
     if !begun.detaching {
         eprintln!("branch {name} has no parent");
         return Ok(begun);
@@ -203,7 +175,7 @@ async fn detach(tier: &mut Tier, name: String, wait: bool) -> anyhow::Result<v1:
     let progress = Progress::begin(format!("detaching branch {name}"));
     loop {
         tokio::time::sleep(LOOK).await;
-        let now = match look(tier, &begun).await {
+        let now = match look(client, tenant, &begun).await {
             Ok(now) => now,
             // A controller that starts again goes on where it was.
             Err(error) => {
@@ -224,14 +196,17 @@ async fn detach(tier: &mut Tier, name: String, wait: bool) -> anyhow::Result<v1:
 }
 
 /// A branch as it is now, whatever its name is, with what the controller says of its shards; none when it was deleted.
-async fn look(tier: &mut Tier, known: &v1::BranchInfo) -> anyhow::Result<Option<(v1::BranchInfo, String)>> {
-    let Tier { controller, tenant } = tier;
-    let found = listing::branches(controller, tenant, false)
+async fn look(
+    client: &mut Client,
+    tenant: &str,
+    known: &v1::BranchInfo,
+) -> anyhow::Result<Option<(v1::BranchInfo, String)>> {
+    let found = listing::branches(client, tenant, false)
         .await
         .map_err(told)?
         .into_iter()
         .find(|branch| branch.timeline == known.timeline);
-    let status = super::status::labelled(controller).await?;
+    let status = super::status::labelled(client).await?;
     let lines = timeline_of(known)
         .map(|id| status.waiting_for(&[Topic::Timeline(&id.to_string())]))
         .unwrap_or_default();

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use lakebed_control_client::listing::branch_tree_page;
+use lakebed_control_client::lookup;
 use lakebed_controller::http::HistoryEvent;
 use lakebed_proto::v1;
 use lakebed_proto::v1::branch_histories_client::BranchHistoriesClient;
-use lakebed_transport::connect_lazy;
 
-use super::{controller, told};
+use super::{channel, controller, reply, told};
 use crate::cli::ClientArgs;
 
 /// A tenant's branches, without its snapshots.
@@ -17,7 +17,7 @@ pub async fn list(
     tenant: &str,
     deleted: bool,
 ) -> anyhow::Result<Vec<v1::BranchTreeEntry>> {
-    let channel = connect_lazy(&controller(client).await?.0)?;
+    let channel = channel(client).await?;
     let (mut all, mut page_token) = (Vec::new(), String::new());
     loop {
         let request = v1::ListBranchesRequest {
@@ -67,12 +67,8 @@ pub fn for_people(mut entries: Vec<v1::BranchTreeEntry>) -> Vec<v1::BranchInfo> 
 
 /// A branch with its source, and the branch whose backup it is.
 pub async fn entry_of(client: &ClientArgs, branch: &v1::BranchInfo) -> anyhow::Result<v1::BranchTreeEntry> {
-    let request = v1::ResolveBranchRequest {
-        tenant: branch.tenant_name.clone(),
-        branch: branch.name.clone(),
-        read_only: true,
-    };
-    let resolved = controller(client).await?.1.resolve_branch(request).await;
+    let (_, mut controller) = controller(client).await?;
+    let resolved = lookup::branch(&mut controller, &branch.tenant_name, &branch.name).await;
     Ok(lakebed_controller::ancestry::of(resolved.map_err(told)?))
 }
 
@@ -82,14 +78,10 @@ pub async fn source_of(client: &ClientArgs, branch: &v1::BranchInfo) -> anyhow::
     if !source.is_empty() {
         return Ok(Some(source));
     }
-    let request = v1::ResolveBranchRequest {
-        tenant: branch.tenant_name.clone(),
-        branch: branch.parent_name.clone(),
-        read_only: true,
-    };
-    let named = match controller(client).await?.1.resolve_branch(request).await {
+    let (_, mut controller) = controller(client).await?;
+    let named = match lookup::branch(&mut controller, &branch.tenant_name, &branch.parent_name).await {
         Err(status) if status.code() == tonic::Code::NotFound => return Ok(None),
-        resolved => resolved.map_err(told)?.into_inner(),
+        resolved => reply(resolved)?,
     };
     let is_parent = named.timeline.is_some_and(|ids| ids.timeline == branch.parent);
     Ok(is_parent.then_some(named.name))
@@ -99,7 +91,7 @@ pub async fn source_of(client: &ClientArgs, branch: &v1::BranchInfo) -> anyhow::
 pub async fn events_of(client: &ClientArgs, branch: &v1::BranchInfo) -> anyhow::Result<Vec<HistoryEvent>> {
     let mut request = v1::GetBranchHistoryRequest::default();
     (request.tenant, request.branch) = (branch.tenant_name.clone(), branch.name.clone());
-    let mut histories = BranchHistoriesClient::new(connect_lazy(&controller(client).await?.0)?);
+    let mut histories = BranchHistoriesClient::new(channel(client).await?);
     match histories.get_branch_history(request).await {
         Ok(history) => Ok(history.into_inner().events.into_iter().map(Into::into).collect()),
         // A compute's token may show its branch, but not other branches' names.
@@ -125,7 +117,7 @@ pub async fn is_child_at(
     let mut request = v1::ResolveTimeRequest::default();
     (request.tenant, request.branch, request.unix_micros) =
         (child.tenant_name.clone(), branch.to_owned(), unix_micros);
-    let mut histories = BranchHistoriesClient::new(connect_lazy(&controller(client).await?.0)?);
+    let mut histories = BranchHistoriesClient::new(channel(client).await?);
     match histories.resolve_time(request).await {
         Ok(resolved) => {
             let holder = resolved.into_inner().holder.and_then(|holder| holder.timeline);

@@ -6,24 +6,13 @@ use lakebed_input::{Bound, Seconds, rfc3339};
 use lakebed_proto::v1::{self, branches_client::BranchesClient};
 use serde_json::json;
 use tonic::transport::Channel;
-use tonic::{Code, Status};
 
-use super::{channel, repeat, tier_of, told, within};
+use super::{channel, refused, repeat, tier_of, within};
 use crate::cli::ClientArgs;
 
 /// A client of the service for renames and snapshots.
 pub async fn service(client: &ClientArgs) -> anyhow::Result<BranchesClient<Channel>> {
     Ok(BranchesClient::new(channel(client).await?))
-}
-
-/// As [`told`], for that service.
-pub fn refused(status: Status) -> anyhow::Error {
-    told(match status.code() {
-        Code::Unimplemented => {
-            Status::failed_precondition("the controllers are too old for this command; upgrade them")
-        }
-        _ => status,
-    })
 }
 
 /// Gives a branch a new name or TTL.
@@ -34,10 +23,10 @@ pub async fn run(
     ttl: Option<Bound<Seconds>>,
     as_json: bool,
 ) -> anyhow::Result<()> {
-    let (tier, branch) = tier_of(client, branch).await?;
+    let (_, tenant, branch) = tier_of(client, branch).await?;
     let request = v1::UpdateBranchRequest {
-        name: name.map(|name| within(&tier.tenant, &name)).transpose()?,
-        tenant: tier.tenant,
+        name: name.map(|name| within(&tenant, &name)).transpose()?,
+        tenant,
         branch: branch.clone(),
         ttl_seconds: ttl.map(|ttl| v1::NewLimit {
             value: ttl.some().map(|Seconds(seconds)| seconds),

@@ -14,8 +14,7 @@ use serde_json::{Value, json};
 use tonic::Code;
 use tonic::transport::Channel;
 
-use super::point;
-use super::{controller, in_time, table, told, with_slash_hint};
+use super::{controller, in_time, point, reply, table, told, with_slash_hint};
 use crate::cli::{ClientArgs, ComputeCommand};
 use crate::progress::Progress;
 
@@ -67,13 +66,8 @@ pub async fn run(command: ComputeCommand, as_json: bool) -> anyhow::Result<()> {
                 read_only,
             };
             let progress = Progress::begin("starting Postgres");
-            let started = supervisor(&client)
-                .await?
-                .start_compute(request)
-                .await
-                .map_err(told)?;
+            let info = reply(supervisor(&client).await?.start_compute(request).await)?;
             drop(progress);
-            let info = started.into_inner();
             print_notices(&info);
             match as_json {
                 true => println!("{}", json_of(&info)),
@@ -83,13 +77,8 @@ pub async fn run(command: ComputeCommand, as_json: bool) -> anyhow::Result<()> {
         ComputeCommand::Stop { branch, client } => {
             let request = v1::StopComputeRequest { branch };
             let progress = Progress::begin("stopping Postgres");
-            let stopped = supervisor(&client)
-                .await?
-                .stop_compute(request)
-                .await
-                .map_err(told)?;
+            let info = reply(supervisor(&client).await?.stop_compute(request).await)?;
             drop(progress);
-            let info = stopped.into_inner();
             // Not an error: scripts stop a compute after deleting its branch.
             if info.port == 0
                 && let Err(error) = check_exists(&info.branch, &client).await
@@ -102,12 +91,7 @@ pub async fn run(command: ComputeCommand, as_json: bool) -> anyhow::Result<()> {
             }
         }
         ComputeCommand::Status { branch, client } => {
-            let list = supervisor(&client)
-                .await?
-                .list_computes(v1::ListComputesRequest {})
-                .await
-                .map_err(told)?;
-            let mut computes = list.into_inner().computes;
+            let mut computes = list(&client).await?;
             if let Some(branch) = branch {
                 let branch = branch.parse::<Target>()?.to_string();
                 computes.retain(|compute| compute.branch == branch);
@@ -172,7 +156,7 @@ fn name_at(branch: &str, at: &At) -> anyhow::Result<String> {
 /// A branch at a position of `branch`: a new one, or the one that was made for this position before.
 async fn branch_at(branch: &str, at: At, ttl: Seconds, client: &ClientArgs) -> anyhow::Result<String> {
     let target: Target = branch.parse()?;
-    let (_, controller) = controller(client).await?;
+    let (_, mut controller) = controller(client).await?;
     let name = name_at(target.branch(), &at)?;
     let request = v1::CreateBranchRequest {
         tenant: target.tenant().to_owned(),
@@ -182,7 +166,7 @@ async fn branch_at(branch: &str, at: At, ttl: Seconds, client: &ClientArgs) -> a
         ttl_seconds: ttl.0,
         request_id: String::new(),
     };
-    let made = match in_time(controller.clone().create_branch(request)).await? {
+    let made = match in_time(controller.create_branch(request)).await? {
         Ok(made) => made.into_inner(),
         Err(status) if status.code() == Code::AlreadyExists => {
             let request = v1::ResolveBranchRequest {
@@ -190,12 +174,7 @@ async fn branch_at(branch: &str, at: At, ttl: Seconds, client: &ClientArgs) -> a
                 branch: name.clone(),
                 ..Default::default()
             };
-            let found = controller
-                .clone()
-                .resolve_branch(request)
-                .await
-                .map_err(told)?
-                .into_inner();
+            let found = reply(controller.resolve_branch(request).await)?;
             let is_child = match at {
                 At::AtUnixMicros(micros) => {
                     super::branch_tree::is_child_at(client, &found, target.branch(), micros).await?
@@ -228,12 +207,8 @@ async fn branch_at(branch: &str, at: At, ttl: Seconds, client: &ClientArgs) -> a
 
 /// All computes of a machine.
 pub async fn list(args: &ClientArgs) -> anyhow::Result<Vec<v1::ComputeInfo>> {
-    let list = supervisor(args)
-        .await?
-        .list_computes(v1::ListComputesRequest {})
-        .await
-        .map_err(told)?;
-    Ok(list.into_inner().computes)
+    let mut supervisor = supervisor(args).await?;
+    Ok(reply(supervisor.list_computes(v1::ListComputesRequest {}).await)?.computes)
 }
 
 /// One compute as JSON.

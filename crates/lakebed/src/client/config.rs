@@ -10,7 +10,7 @@ use lakebed_page_client::configuration::Stored;
 use lakebed_proto::v1;
 use serde_json::json;
 
-use super::{controller, follow, qualify, table, told};
+use super::{controller, follow, qualify, refused, reply, table, told};
 use crate::cli::{BranchTarget, ClientArgs, ConfigCommand};
 use crate::output;
 
@@ -35,7 +35,7 @@ async fn rules(target: BranchTarget, file: Option<&Path>, as_json: bool) -> anyh
             .await?
             .set_access_rules(request)
             .await;
-        let name = changed.map_err(follow::explain)?.into_inner().branch;
+        let name = changed.map_err(refused)?.into_inner().branch;
         eprintln!("replaced pg_hba.conf of branch {name}; the rules apply at its next start");
     }
     let stored = read(target).await?;
@@ -124,11 +124,7 @@ async fn change(
         unset: unset.to_vec(),
         isolated,
     };
-    let changed = controller
-        .change_settings(request)
-        .await
-        .map_err(told)?
-        .into_inner();
+    let changed = reply(controller.change_settings(request).await)?;
     Ok((changed.branch, changed.changed_files))
 }
 

@@ -8,8 +8,7 @@ use lakebed_input::rfc3339;
 use lakebed_proto::v1::{self, branch_lifetimes_client::BranchLifetimesClient};
 use serde_json::json;
 
-use super::branch_update::refused;
-use super::{Tier, channel, controller, lake, tier_of, told};
+use super::{channel, controller, lake, refused, tier_of, told};
 use crate::cli::{ClientArgs, DeleteArgs};
 use crate::output;
 
@@ -87,13 +86,7 @@ pub async fn delete_branch(
     keep_children: bool,
     as_json: bool,
 ) -> anyhow::Result<()> {
-    let (
-        Tier {
-            mut controller,
-            tenant,
-        },
-        name,
-    ) = tier_of(client, given).await?;
+    let (mut controller, tenant, name) = tier_of(client, given).await?;
     let children = if how.purge {
         " and any deleted branches that start from it"
     } else {

@@ -8,11 +8,12 @@ use std::io::{ErrorKind, Write};
 
 use anyhow::{Context, bail};
 use lakebed_agent::{layout, remembered_binaries};
+use lakebed_control_client::lookup;
 use lakebed_proto::v1;
 use lakebed_types::PgVersion;
 use serde_json::json;
 
-use super::{endpoint, tier_of, told};
+use super::{endpoint, reply, tier_of};
 use crate::cli::{ClientArgs, DiffArgs};
 use crate::exit_code::{Differs, NotCompared};
 use crate::output;
@@ -154,18 +155,8 @@ async fn compare(args: DiffArgs, as_json: bool) -> anyhow::Result<bool> {
 }
 
 pub(crate) async fn resolve(client: &ClientArgs, name: &str) -> anyhow::Result<v1::BranchInfo> {
-    let (mut tier, branch) = tier_of(client, name).await?;
-    let request = v1::ResolveBranchRequest {
-        tenant: tier.tenant,
-        branch,
-        read_only: true,
-    };
-    Ok(tier
-        .controller
-        .resolve_branch(request)
-        .await
-        .map_err(told)?
-        .into_inner())
+    let (mut controller, tenant, branch) = tier_of(client, name).await?;
+    reply(lookup::branch(&mut controller, &tenant, &branch).await)
 }
 
 fn version(branch: &v1::BranchInfo) -> anyhow::Result<PgVersion> {

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use lakebed_control_client::controller::Client;
-use lakebed_control_client::listing;
+use lakebed_control_client::{listing, lookup};
 use lakebed_keys::KeyUri;
 use lakebed_proto::v1::{self, EncryptionPhase, KeyState};
 use lakebed_types::TenantId;
 use serde_json::json;
 use tonic::{Code, Status};
 
-use super::{controller, key_usage, table, told};
+use super::{controller, key_usage, reply, table, told};
 use crate::cli::{ClientArgs, KeyCommand};
 use crate::output;
 use crate::progress::Progress;
@@ -65,8 +65,7 @@ pub(super) async fn all_tenants(client: &mut Client) -> anyhow::Result<Vec<v1::T
 
 /// A live tenant, or else the one with this name or ID that was deleted last.
 async fn find(client: &mut Client, name_or_id: &str) -> Result<v1::TenantInfo, Status> {
-    let tenant = name_or_id.to_owned();
-    match client.get_tenant(v1::GetTenantRequest { tenant }).await {
+    match lookup::tenant(client, name_or_id).await {
         Err(missing) if missing.code() == Code::NotFound => {
             let deleted = listing::tenants(client, true).await?.into_iter();
             let named = deleted.filter(|tenant| tenant.name == name_or_id || id_of(tenant) == name_or_id);
@@ -100,7 +99,7 @@ pub async fn encrypt(
     let begun = client
         .encrypt_tenant(v1::EncryptTenantRequest { tenant, key })
         .await;
-    finish(&mut client, begun.map_err(told)?.into_inner(), no_wait, as_json).await
+    finish(&mut client, reply(begun)?, no_wait, as_json).await
 }
 
 /// Runs `lakebed tenant rotate-key`.
@@ -115,7 +114,7 @@ pub async fn rotate(
     let begun = client
         .rotate_tenant_key(v1::RotateTenantKeyRequest { tenant, key })
         .await;
-    finish(&mut client, begun.map_err(told)?.into_inner(), no_wait, as_json).await
+    finish(&mut client, reply(begun)?, no_wait, as_json).await
 }
 
 /// Waits for the phase `encrypted`, with progress on standard error.

@@ -8,8 +8,8 @@ use lakebed_agent::layout;
 use lakebed_control_client::controller::Client;
 use lakebed_control_client::controllers::Controllers;
 use lakebed_control_client::endpoint::{self as endpoints, Login};
-use lakebed_control_client::listing;
 use lakebed_control_client::policies::{self, Policies};
+use lakebed_control_client::{listing, lookup};
 use lakebed_controller::http::Endpoint;
 use lakebed_proto::v1::create_branch_request::At as BranchAt;
 use lakebed_proto::v1::create_endpoint_request::At;
@@ -17,8 +17,7 @@ use lakebed_proto::v1::{self, EndpointAction, EndpointMode};
 use serde_json::{Value, json};
 use tonic::Code;
 
-use super::point;
-use super::{Tier, controller, table, tier_of, told};
+use super::{controller, point, reply, table, tier_of, told};
 use crate::cli::{ClientArgs, EndpointCommand, EndpointTarget};
 use crate::output;
 use crate::progress::Progress;
@@ -63,7 +62,7 @@ pub async fn run(mut command: EndpointCommand, as_json: bool) -> anyhow::Result<
             };
             let policy = options.take_policy().map_err(output::invalid)?;
             let options = Some(options.into_change_from_flags().map_err(output::invalid)?);
-            let (Tier { tenant, .. }, branch) = tier_of(&client, &branch).await?;
+            let (_, tenant, branch) = tier_of(&client, &branch).await?;
             let mode = if replica {
                 EndpointMode::Replica
             } else {
@@ -156,7 +155,7 @@ pub async fn run(mut command: EndpointCommand, as_json: bool) -> anyhow::Result<
             return Ok(());
         }
     };
-    let endpoint = with_gateway(answer.map_err(told)?.into_inner(), &client);
+    let endpoint = with_gateway(reply(answer)?, &client);
     show(&endpoint, &view(&client, &endpoint).await?, as_json);
     Ok(())
 }
@@ -206,7 +205,7 @@ pub(super) async fn get(
             name: name.to_owned(),
         })
         .await;
-    Ok(with_gateway(found.map_err(told)?.into_inner(), client))
+    Ok(with_gateway(reply(found)?, client))
 }
 
 /// The name of the endpoint that is given by its name, or as the primary of `TENANT/BRANCH`.
@@ -218,26 +217,15 @@ pub(super) async fn name_of(client: &ClientArgs, given: &str) -> anyhow::Result<
 }
 
 pub(super) async fn primary(client: &ClientArgs, branch: &str) -> anyhow::Result<v1::EndpointInfo> {
-    let (
-        Tier {
-            mut controller,
-            tenant,
-        },
-        name,
-    ) = tier_of(client, branch).await?;
+    let (mut controller, tenant, name) = tier_of(client, branch).await?;
     let all = listing::endpoints(&mut controller, &tenant, &name)
         .await
         .map_err(told)?;
     let mut primary = all.iter().find(|it| it.mode() == EndpointMode::Primary).cloned();
     if primary.is_none() && !all.is_empty() {
         // That of a follower runs as a replica until the promotion.
-        let request = v1::ResolveBranchRequest {
-            tenant: tenant.clone(),
-            branch: name.clone(),
-            read_only: true,
-        };
-        let found = controller.resolve_branch(request).await.map_err(told)?;
-        primary = all.into_iter().find(|it| it.name == found.get_ref().endpoint);
+        let found = reply(lookup::branch(&mut controller, &tenant, &name).await)?;
+        primary = all.into_iter().find(|it| it.name == found.endpoint);
     }
     if primary.is_none() && super::snapshot::is_listed(client, &tenant, &name).await {
         return Err(output::failure(

@@ -1,13 +1,11 @@
 //! `lakebed endpoint sessions`.
 
-use anyhow::anyhow;
 use lakebed_input::rfc3339;
 use lakebed_proto::v1;
 use lakebed_proto::v1::endpoint_sessions_client::EndpointSessionsClient;
 use serde_json::{Value, json};
-use tonic::Code;
 
-use super::{channel, table, told};
+use super::{channel, table, too_old};
 use crate::cli::EndpointTarget;
 use crate::output;
 
@@ -18,11 +16,8 @@ pub async fn list(target: EndpointTarget, pid: Option<u32>, as_json: bool) -> an
     let listed = client
         .list_sessions(query)
         .await
-        .map_err(|status| match status.code() {
-            Code::Unimplemented => anyhow!("the controllers are too old to list sessions; upgrade them"),
-            _ => told(status),
-        });
-    let listed = listed?.into_inner();
+        .map_err(|status| too_old("to list sessions", status))?
+        .into_inner();
     match as_json {
         true => output::list(listed.sessions.iter().map(json_of)),
         false => print_table(listed.sessions),

@@ -12,7 +12,7 @@ use lakebed_proto::{connect, v1};
 use lakebed_types::Lsn;
 use serde_json::json;
 
-use super::{controller, point, table, told};
+use super::{controller, point, reply, table, told};
 use crate::cli::{ClientArgs, ExplainCommand};
 
 /// Longer than a pageserver waits for WAL.
@@ -60,7 +60,7 @@ async fn locate(
             let mut request = v1::ResolveTimeRequest::default();
             (request.tenant, request.branch, request.unix_micros) = (tenant, branch, micros);
             let mut histories = BranchHistoriesClient::new(super::channel(client).await?);
-            let resolved = histories.resolve_time(request).await.map_err(told)?.into_inner();
+            let resolved = reply(histories.resolve_time(request).await)?;
             return Ok((resolved.holder.unwrap_or_default(), Some(Lsn(resolved.lsn))));
         }
     };
@@ -70,7 +70,7 @@ async fn locate(
         ..Default::default()
     };
     let found = controller(client).await?.1.resolve_branch(request).await;
-    Ok((found.map_err(told)?.into_inner(), lsn))
+    Ok((reply(found)?, lsn))
 }
 
 fn print(page: &Explanation) {

@@ -15,7 +15,7 @@ use serde_json::json;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
-use super::{channel, confirm, told};
+use super::{channel, confirm, refused, told};
 use crate::cli::{ClientArgs, FollowCommand, FollowerTarget, NewFollowerArgs, PromoteArgs};
 use crate::output::{self, invalid};
 use crate::progress::during;
@@ -40,7 +40,7 @@ pub async fn run(command: FollowCommand, as_json: bool) -> anyhow::Result<()> {
                 .await?
                 .get_follower(reference(&target)?)
                 .await;
-            let follower = Follower::from(found.map_err(explain)?.into_inner());
+            let follower = Follower::from(found.map_err(refused)?.into_inner());
             match as_json {
                 true => println!("{}", json!(follower)),
                 false => show::details(&follower),
@@ -185,21 +185,12 @@ fn source(text: &str) -> anyhow::Result<v1::FollowerSource> {
     lakebed_walclient::source_from_environment(text).map_err(invalid)
 }
 
-pub(super) fn explain(status: Status) -> anyhow::Error {
-    told(match status.code() {
-        Code::Unimplemented => {
-            Status::failed_precondition("the controllers are too old for this command; upgrade them")
-        }
-        _ => status,
-    })
-}
-
 /// Prints the findings, and fails if they are a refusal.
 fn accepted(
     result: Result<Response<v1::FollowerResponse>, Status>,
     as_json: bool,
 ) -> anyhow::Result<v1::FollowerResponse> {
-    let response = result.map_err(explain)?.into_inner();
+    let response = result.map_err(refused)?.into_inner();
     for finding in &response.findings {
         eprintln!("{}", show::finding(&finding.clone().into()));
     }
@@ -224,11 +215,7 @@ async fn create(args: NewFollowerArgs, as_json: bool) -> anyhow::Result<v1::Foll
             name: tenant,
             branch,
             shards: args.shards,
-            // The controller's default is three, which a smaller local tier can never meet.
-            safekeepers: match super::local_safekeepers(&target.client)? {
-                Some(few @ ..3) if args.safekeepers == 0 => few,
-                _ => args.safekeepers,
-            },
+            safekeepers: super::safekeeper_count(&target.client, args.safekeepers)?,
             retention: None,
             encryption_key: args.encryption_key.unwrap_or_default(),
         }),

@@ -12,7 +12,7 @@ use lakebed_storage_format::control::BackupError;
 use lakebed_types::{NodeId, TenantId};
 
 use super::encryption::all_tenants;
-use super::{controller, table, told};
+use super::{controller, reply, table};
 use crate::cli::ClientArgs;
 
 /// Runs the command. With a key, it succeeds only if nothing needs that key.
@@ -26,7 +26,7 @@ pub async fn run(
     let only = key.map(str::parse::<KeyUri>).transpose()?;
     let (_, mut client) = controller(client).await?;
     let status = client.get_status(v1::GetControllerStatusRequest::default()).await;
-    let status = status.map_err(told)?.into_inner();
+    let status = reply(status)?;
     ensure!(
         !status.limited,
         crate::output::failure(

@@ -17,7 +17,7 @@ use lakebed_proto::v1::lake_erasure_client::LakeErasureClient;
 use lakebed_proto::v1::{self, EndpointAction, LakeAction};
 use serde_json::json;
 
-use super::{Tier, controller, tier_of, told};
+use super::{controller, reply, tier_of, told};
 use crate::cli::{ClientArgs, LakeCommand, LakeJobTarget, NewLakeJob};
 use crate::progress::during;
 
@@ -112,14 +112,14 @@ async fn erase(job: LakeJobTarget, timeout_s: u64) -> anyhow::Result<v1::LakeJob
     let (address, mut controller) = controller(&job.client).await?;
     let mut erasure = LakeErasureClient::new(lakebed_transport::connect(&address).await?);
     let requested = erasure.erase_lake_job(v1::LakeJobRef { name: job.name }).await;
-    wait::caught_up(&mut controller, requested.map_err(told)?.into_inner(), timeout_s).await
+    wait::caught_up(&mut controller, reply(requested)?, timeout_s).await
 }
 
 async fn delete_mask_key(client: &ClientArgs, tenant: String, as_json: bool) -> anyhow::Result<()> {
     let (address, _) = controller(client).await?;
     let mut erasure = LakeErasureClient::new(lakebed_transport::connect(&address).await?);
     let response = erasure.delete_mask_key(v1::DeleteMaskKeyRequest { tenant }).await;
-    match (as_json, response.map_err(told)?.into_inner().deleted) {
+    match (as_json, reply(response)?.deleted) {
         (true, deleted) => println!("{}", json!({ "deleted": deleted })),
         (false, true) => eprintln!("the mask key is deleted"),
         (false, false) => eprintln!("the tenant has no mask key"),
@@ -134,13 +134,7 @@ async fn create(
     as_json: bool,
 ) -> anyhow::Result<()> {
     definition.validate()?;
-    let (
-        Tier {
-            mut controller,
-            tenant,
-        },
-        branch,
-    ) = tier_of(&new.client, &new.branch).await?;
+    let (mut controller, tenant, branch) = tier_of(&new.client, &new.branch).await?;
     let request = v1::CreateLakeJobRequest {
         name: new.name.clone(),
         tenant,
@@ -213,11 +207,7 @@ async fn list(args: &crate::cli::ListArgs) -> anyhow::Result<Vec<LakeJob>> {
     };
     let mut all = Vec::new();
     loop {
-        let page = controller
-            .list_lake_jobs(request.clone())
-            .await
-            .map_err(told)?
-            .into_inner();
+        let page = reply(controller.list_lake_jobs(request.clone()).await)?;
         all.extend(page.jobs);
         if page.next_page_token.is_empty() {
             return all.into_iter().map(view).collect();
@@ -246,11 +236,7 @@ async fn delete(job: LakeJobTarget, force: bool, timeout_s: u64, as_json: bool) 
         name: job.name.clone(),
         force,
     };
-    let response = controller
-        .delete_lake_job(request)
-        .await
-        .map_err(told)?
-        .into_inner();
+    let response = reply(controller.delete_lake_job(request).await)?;
     if !response.deleted {
         wait::removed(&mut controller, &job.name, response.id, timeout_s).await?;
     }

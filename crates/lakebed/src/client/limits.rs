@@ -1,14 +1,14 @@
 //! `lakebed tenant limits`.
 
-use anyhow::{anyhow, ensure};
+use anyhow::ensure;
 use lakebed_controller::http::TenantLimits;
 use lakebed_proto::v1::tenant_limits_client::TenantLimitsClient;
 use lakebed_proto::v1::{self, LimitKind};
 use serde_json::json;
 use tonic::transport::Channel;
-use tonic::{Code, Response, Status};
+use tonic::{Response, Status};
 
-use super::{channel, in_time, table, told};
+use super::{channel, in_time, refused, table};
 use crate::cli::LimitArgs;
 
 pub async fn run(args: LimitArgs, as_json: bool) -> anyhow::Result<()> {
@@ -34,10 +34,7 @@ pub async fn run(args: LimitArgs, as_json: bool) -> anyhow::Result<()> {
             .await
             .map(Response::into_inner)
     };
-    let limits = limits.map_err(|status| match status.code() {
-        Code::Unimplemented => anyhow!("the controllers are too old for this command; upgrade them"),
-        _ => told(status),
-    })?;
+    let limits = limits.map_err(refused)?;
     match as_json {
         true => println!("{}", json!(TenantLimits::from(limits))),
         false => print(&limits),

@@ -4,11 +4,11 @@ use std::path::absolute;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use lakebed_proto::v1;
+use lakebed_control_client::lookup;
 use serde_json::{Value, json};
 use tonic::Code;
 
-use super::{addresses, controller, status, table, told};
+use super::{addresses, controller, reply, status, table};
 use crate::cli::{ClientArgs, ContextCommand, LoginArgs, LogoutArgs};
 use crate::connection::Connection;
 use crate::context::{Context, Contexts, Environment, LOCAL};
@@ -64,10 +64,7 @@ async fn check(client: &ClientArgs) -> anyhow::Result<()> {
     let (_, mut controller) = controller(client).await?;
     status::get(&mut controller).await?;
     if let Some(tenant) = addresses(client)?.1.filter(|_| client.connect.is_some()) {
-        controller
-            .get_tenant(v1::GetTenantRequest { tenant })
-            .await
-            .map_err(told)?;
+        reply(lookup::tenant(&mut controller, &tenant).await)?;
     }
     Ok(())
 }

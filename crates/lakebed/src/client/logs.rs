@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tonic::Code;
 use tonic::transport::Channel;
 
-use super::{controller, endpoint, told};
+use super::{channel, controller, endpoint, told};
 use crate::cli::{ClientArgs, LogsArgs};
 use crate::output::failure;
 
@@ -69,12 +69,7 @@ impl EndpointLog {
         let page = loop {
             let (mut client, is_new) = match self.client.take() {
                 Some(client) => (client, false),
-                None => (
-                    EndpointLogsClient::new(lakebed_transport::connect_lazy(
-                        &controller(&self.tier).await?.0,
-                    )?),
-                    true,
-                ),
+                None => (EndpointLogsClient::new(channel(&self.tier).await?), true),
             };
             let mut timed = tonic::Request::new(request.clone());
             timed.set_timeout(TIMEOUT);

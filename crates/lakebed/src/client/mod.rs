@@ -46,12 +46,11 @@ use std::time::Duration;
 use lakebed_agent::layout;
 use lakebed_agent::tenant as tenant_of_up;
 use lakebed_control_client::controller::{Client, connect_any};
-use lakebed_control_client::listing;
+use lakebed_control_client::{listing, lookup};
 use lakebed_placement::Name;
-use lakebed_proto::v1;
 use lakebed_transport::Security;
 use tonic::transport::Channel;
-use tonic::{Code, Status};
+use tonic::{Code, Response, Status};
 
 use crate::cli::{ClientArgs, ListArgs};
 use crate::connection::Connection;
@@ -61,17 +60,27 @@ use crate::progress::Progress;
 const SLOW: Duration = Duration::from_secs(10);
 const BRANCH_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// The tenant that a command is about.
-pub struct Tier {
-    /// A client of its controller.
-    pub controller: Client,
-    /// Name of the tenant.
-    pub tenant: String,
-}
-
 /// A failed call as an error for the user.
 pub fn told(status: Status) -> anyhow::Error {
     failure(status.code(), lakebed_control_client::controller::told(status))
+}
+
+/// The message of a response, or else the error that the user is [`told`].
+fn reply<T>(result: Result<Response<T>, Status>) -> anyhow::Result<T> {
+    result.map(Response::into_inner).map_err(told)
+}
+
+/// As [`told`], for a call that the controllers of an earlier release lack.
+fn refused(status: Status) -> anyhow::Error {
+    too_old("for this command", status)
+}
+
+/// As [`refused`], with the `purpose` of the call.
+fn too_old(purpose: &str, status: Status) -> anyhow::Error {
+    match status.code() {
+        Code::Unimplemented => anyhow::anyhow!("the controllers are too old {purpose}; upgrade them"),
+        _ => told(status),
+    }
 }
 
 /// Where the controllers are, and the tenant if one is named. The process uses the credentials for them from now on.
@@ -111,13 +120,16 @@ fn install_credentials(args: &ClientArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Number of safekeepers, if the tier is that of a local `lakebed up`.
-fn local_safekeepers(args: &ClientArgs) -> anyhow::Result<Option<u32>> {
+/// The number of safekeepers to request. 0 selects the controller's default of three, which a smaller local tier can never meet.
+fn safekeeper_count(args: &ClientArgs, given: u32) -> anyhow::Result<u32> {
     if args.connect.is_some() {
-        return Ok(None);
+        return Ok(given);
     }
     let layout = layout::read(&layout::directory(args.dir.as_deref())?)?;
-    Ok(u32::try_from(layout.safekeeper_ports.len()).ok())
+    Ok(match layout.safekeeper_ports.len() {
+        few @ ..3 if given == 0 => few as u32,
+        _ => given,
+    })
 }
 
 /// Connects to a controller; returns its address as well.
@@ -132,31 +144,24 @@ async fn channel(args: &ClientArgs) -> anyhow::Result<Channel> {
     Ok(lakebed_transport::connect_lazy(&controller(args).await?.0)?)
 }
 
-/// Connects to the controller of a tenant.
-pub async fn tier(args: &ClientArgs) -> anyhow::Result<Tier> {
+/// A controller, and the given tenant or else the selected one.
+pub async fn tier_named(args: &ClientArgs, tenant: Option<String>) -> anyhow::Result<(Client, String)> {
     let (_, mut controller) = controller(args).await?;
+    if let Some(tenant) = tenant {
+        return Ok((controller, tenant));
+    }
     let tenant = match addresses(args)?.1 {
         Some(tenant) => tenant,
         None => tenant_of_credential(&mut controller).await?,
     };
-    Ok(Tier { controller, tenant })
-}
-
-/// Connects to the controller of the given tenant, or else of the selected one.
-pub async fn tier_named(args: &ClientArgs, tenant: Option<String>) -> anyhow::Result<Tier> {
-    let Some(tenant) = tenant else {
-        return tier(args).await;
-    };
-    let (_, controller) = controller(args).await?;
-    Ok(Tier { controller, tenant })
+    Ok((controller, tenant))
 }
 
 /// A controller, and the tenant and branch of a list. An empty name means all.
 async fn scope(args: &ListArgs) -> anyhow::Result<(Client, String, String)> {
     let client = &args.client;
     if let Some(branch) = &args.branch {
-        let (Tier { controller, tenant }, branch) = tier_of(client, branch).await?;
-        return Ok((controller, tenant, branch));
+        return tier_of(client, branch).await;
     }
     let selected = addresses(client)?.1.filter(|_| client.connect.is_some());
     let tenant = args.tenant.clone().or(selected).unwrap_or_default();
@@ -167,7 +172,7 @@ async fn scope(args: &ListArgs) -> anyhow::Result<(Client, String, String)> {
 async fn qualify(args: &ClientArgs, given: &str) -> anyhow::Result<(String, String)> {
     Ok(match split(given)? {
         (Some(tenant), branch) => (tenant.to_owned(), branch.to_owned()),
-        (None, branch) => (tier(args).await?.tenant, branch.to_owned()),
+        (None, branch) => (tier_named(args, None).await?.1, branch.to_owned()),
     })
 }
 
@@ -216,25 +221,17 @@ pub fn split(given: &str) -> anyhow::Result<(Option<&str>, &str)> {
     Ok((tenant, branch))
 }
 
-/// Connects to the controller of `BRANCH` or `TENANT/BRANCH`; returns the branch's own name as well.
-pub async fn tier_of(args: &ClientArgs, branch: &str) -> anyhow::Result<(Tier, String)> {
+/// Connects to the controller of `BRANCH` or `TENANT/BRANCH`; returns the tenant and the branch's own name as well.
+pub async fn tier_of(args: &ClientArgs, branch: &str) -> anyhow::Result<(Client, String, String)> {
     let (Some(tenant), name) = split(branch)? else {
-        return Ok((tier(args).await?, branch.to_owned()));
+        let (controller, tenant) = tier_named(args, None).await?;
+        return Ok((controller, tenant, branch.to_owned()));
     };
     let (_, mut controller) = controller(args).await?;
-    let request = v1::GetTenantRequest {
-        tenant: tenant.to_owned(),
-    };
-    if let Err(status) = controller.get_tenant(request).await {
+    if let Err(status) = lookup::tenant(&mut controller, tenant).await {
         return Err(with_slash_hint(status, branch));
     }
-    Ok((
-        Tier {
-            controller,
-            tenant: tenant.to_owned(),
-        },
-        name.to_owned(),
-    ))
+    Ok((controller, tenant.to_owned(), name.to_owned()))
 }
 
 /// The error for a branch that was not found. A name such as `feature/x` gets one that would work.

@@ -10,7 +10,7 @@ use lakebed_proto::v1;
 use serde_json::json;
 
 use super::status::{self, node_json};
-use super::{agent, controller, table, told};
+use super::{agent, controller, reply, table, told};
 use crate::cli::{ClientArgs, NodeCommand};
 use crate::names;
 use crate::output;
@@ -62,14 +62,11 @@ pub async fn run(command: NodeCommand, as_json: bool) -> anyhow::Result<()> {
                 output::invalid("--force applies only to an agent; name it as agent-NAME")
             );
             let (_, mut grpc) = controller(&client).await?;
-            let begun = grpc
-                .drain_node(v1::DrainNodeRequest {
-                    node_id: node,
-                    draining: !undo,
-                })
-                .await
-                .map_err(told)?
-                .into_inner();
+            let request = v1::DrainNodeRequest {
+                node_id: node,
+                draining: !undo,
+            };
+            let begun = reply(grpc.drain_node(request).await)?;
             let (now, done) = match undo {
                 true => (begun, "is in use again"),
                 false => (wait_until_empty(&client, begun, wait).await?, "is drained"),
@@ -84,11 +81,8 @@ pub async fn run(command: NodeCommand, as_json: bool) -> anyhow::Result<()> {
         } => {
             let node = names::node(&client, STORAGE_ROLES, node).await?;
             let (_, mut grpc) = controller(&client).await?;
-            let begun = grpc
-                .decommission_node(v1::DecommissionNodeRequest { node_id: node, lost })
-                .await
-                .map_err(told)?
-                .into_inner();
+            let request = v1::DecommissionNodeRequest { node_id: node, lost };
+            let begun = reply(grpc.decommission_node(request).await)?;
             let now = wait_until_empty(&client, begun, wait).await?;
             let done = match now.liveness() {
                 _ if now.leftovers > 0 && !now.lost => {
@@ -213,12 +207,7 @@ pub async fn wait_until_empty(
 
 async fn rebalance(args: &ClientArgs, dry_run: bool, seconds: u64, as_json: bool) -> anyhow::Result<()> {
     let (_, mut client) = controller(args).await?;
-    let moves = client
-        .rebalance(v1::RebalanceRequest { dry_run })
-        .await
-        .map_err(told)?
-        .into_inner()
-        .moves;
+    let moves = reply(client.rebalance(v1::RebalanceRequest { dry_run }).await)?.moves;
     let mut out = table(&["TENANT", "SHARD", "FROM", "TO"]);
     let rows = moves
         .iter()

@@ -6,7 +6,7 @@
 use std::os::unix::process::ExitStatusExt;
 use std::time::Duration;
 
-use lakebed_control_client::{listing, random};
+use lakebed_control_client::{listing, lookup, random};
 use lakebed_controller_core::hidden_settings::LookBackMark;
 use lakebed_controller_core::look_back::session_name;
 use lakebed_proto::v1::create_endpoint_request::At;
@@ -19,7 +19,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tonic::Code;
 
 use super::endpoint::with_gateway;
-use super::{Tier, controller, point, tier_of, told};
+use super::{controller, point, reply, tier_of, told};
 use crate::cli::{ClientArgs, SessionArgs};
 use crate::exit_code::Reported;
 
@@ -49,23 +49,8 @@ pub(super) async fn session(
 }
 
 async fn create(args: &SessionArgs, at: At) -> anyhow::Result<v1::EndpointInfo> {
-    let (
-        Tier {
-            mut controller,
-            tenant,
-        },
-        branch,
-    ) = tier_of(&args.client, &args.branch).await?;
-    let request = v1::ResolveBranchRequest {
-        tenant: tenant.clone(),
-        branch: branch.clone(),
-        read_only: true,
-    };
-    let found = controller
-        .resolve_branch(request)
-        .await
-        .map_err(told)?
-        .into_inner();
+    let (mut controller, tenant, branch) = tier_of(&args.client, &args.branch).await?;
+    let found = reply(lookup::branch(&mut controller, &tenant, &branch).await)?;
     let (tenant_id, timeline) = convert::timeline(found.timeline.as_ref())?;
     let endpoints = listing::endpoints(&mut controller, &tenant, &branch)
         .await

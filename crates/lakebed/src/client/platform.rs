@@ -1,6 +1,6 @@
 //! `lakebed platform …`.
 
-use anyhow::{anyhow, ensure};
+use anyhow::ensure;
 use lakebed_control_client::platforms;
 use lakebed_controller::http::{PlatformAdoption, Platforms};
 use lakebed_pghost::platform::{ARCHITECTURE, GLIBC, ICU, INSTALLED};
@@ -10,14 +10,14 @@ use serde_json::json;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::{channel, node, table, told};
+use super::{channel, node, refused, table, told};
 use crate::cli::{ClientArgs, PlatformCommand};
 
 /// Runs one of them.
 pub async fn run(command: PlatformCommand, as_json: bool) -> anyhow::Result<()> {
     match command {
         PlatformCommand::List(args) => {
-            let all = list(channel(&args).await?).await.map_err(explained)?;
+            let all = list(channel(&args).await?).await.map_err(refused)?;
             match as_json {
                 true => println!("{}", json!(Platforms::from(all))),
                 false => print_list(&all),
@@ -50,13 +50,6 @@ pub async fn list(channel: Channel) -> Result<v1::PlatformList, Status> {
     platforms::list(|request| async move { client.clone().list_platforms(request).await }).await
 }
 
-fn explained(status: Status) -> anyhow::Error {
-    match status.code() {
-        Code::Unimplemented => anyhow!("the controllers are too old for this command; upgrade them"),
-        _ => told(status),
-    }
-}
-
 async fn adopt(
     args: &ClientArgs,
     request: &v1::AdoptPlatformRequest,
@@ -66,7 +59,7 @@ async fn adopt(
         .adopt_platform(request.clone())
         .await;
     let (mut adoption, mut reference) = (
-        begun.map_err(explained)?.into_inner(),
+        begun.map_err(refused)?.into_inner(),
         v1::PlatformAdoptionRef::default(),
     );
     reference.endpoint.clone_from(&request.endpoint);

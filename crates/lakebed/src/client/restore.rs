@@ -9,7 +9,7 @@ use lakebed_types::Lsn;
 use serde_json::json;
 
 use super::branch;
-use super::{Tier, in_time, point, repeat, tier_of, told, within};
+use super::{in_time, point, repeat, tier_of, told, within};
 use crate::cli::{ClientArgs, RestoreArgs};
 use crate::output;
 
@@ -38,13 +38,7 @@ pub(super) fn report(branch: &v1::BranchInfo, before: &v1::BranchInfo, point: &s
 
 /// Restores it and says under which name the former state is.
 pub async fn run(args: RestoreArgs, as_json: bool) -> anyhow::Result<()> {
-    let (
-        Tier {
-            mut controller,
-            tenant,
-        },
-        name,
-    ) = tier_of(&args.client, &args.branch).await?;
+    let (mut controller, tenant, name) = tier_of(&args.client, &args.branch).await?;
     let at = point::parse(&args.at, At::AtLsn, At::AtUnixMicros)?;
     let keep_as = within(&tenant, &args.keep_as.unwrap_or_default())?;
     if !args.yes && !as_json {
@@ -116,7 +110,7 @@ pub async fn reset(
     keep_for: Option<u64>,
     as_json: bool,
 ) -> anyhow::Result<()> {
-    let (Tier { tenant, .. }, name) = tier_of(client, name).await?;
+    let (_, tenant, name) = tier_of(client, name).await?;
     let from = within(&tenant, &from.unwrap_or_default())?;
     let keep_as = within(&tenant, &keep_as.unwrap_or_default())?;
     let request = v1::ResetBranchRequest {

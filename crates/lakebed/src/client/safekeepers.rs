@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 use tonic::transport::Channel;
 
-use super::{addresses, controller, table, told};
+use super::{addresses, controller, reply, table, told};
 use crate::cli::{ClientArgs, SafekeeperCommand, SafekeepersOf};
 use crate::names;
 use crate::output;
@@ -37,21 +37,15 @@ struct Target {
 }
 
 impl Target {
-    async fn of(
-        SafekeepersOf {
-            branch,
-            second,
-            client,
-        }: SafekeepersOf,
-    ) -> anyhow::Result<Target> {
-        let (tenant, branch) = match second {
-            Some(second) => (branch, second),
-            None => super::qualify(&client, &branch).await?,
+    async fn of(given: SafekeepersOf) -> anyhow::Result<Target> {
+        let (tenant, branch) = match given.second {
+            Some(second) => (given.branch, second),
+            None => super::qualify(&given.client, &given.branch).await?,
         };
         Ok(Target {
             tenant,
             branch,
-            client,
+            client: given.client,
         })
     }
 }
@@ -163,12 +157,16 @@ async fn finish(of: &Target, wait: u64, fence: bool) -> anyhow::Result<(v1::Safe
     Ok((info, done))
 }
 
-async fn look(client: &mut Client, tenant: &str, branch: &str) -> anyhow::Result<v1::SafekeepersInfo> {
+pub(super) async fn look(
+    client: &mut Client,
+    tenant: &str,
+    branch: &str,
+) -> anyhow::Result<v1::SafekeepersInfo> {
     let request = v1::GetSafekeepersRequest {
         tenant: tenant.to_owned(),
         branch: branch.to_owned(),
     };
-    Ok(client.get_safekeepers(request).await.map_err(told)?.into_inner())
+    reply(client.get_safekeepers(request).await)
 }
 
 /// Waits as long as the caller wants to; whether that was enough. Whoever does not wait does not ask.

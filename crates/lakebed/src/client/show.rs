@@ -1,11 +1,11 @@
 //! `lakebed branch show` and `lakebed tenant show`.
 
-use lakebed_control_client::listing;
+use lakebed_control_client::{listing, lookup};
 use lakebed_controller::http::{Branch, Tenant};
 use lakebed_proto::v1;
 use serde_json::json;
 
-use super::{branch, controller, diff, encryption, endpoint, tenant, tier_named, told};
+use super::{branch, controller, diff, encryption, endpoint, reply, tenant, tier_named, told};
 use crate::cli::{BranchTarget, ClientArgs};
 use crate::output;
 
@@ -106,7 +106,7 @@ async fn logical_bytes(client: &ClientArgs, info: &v1::BranchInfo) -> anyhow::Re
         deleted: false,
     };
     let page = controller(client).await?.1.list_branches(request).await;
-    let mut listed = page.map_err(told)?.into_inner().branches.into_iter();
+    let mut listed = reply(page)?.branches.into_iter();
     Ok(listed
         .find(|row| row.timeline == info.timeline)
         .and_then(|row| row.logical_bytes))
@@ -134,22 +134,14 @@ async fn parent(
 
 /// Prints a tenant.
 pub async fn tenant(client: &ClientArgs, name: Option<String>, as_json: bool) -> anyhow::Result<()> {
-    let mut tier = tier_named(client, name).await?;
-    let request = v1::GetTenantRequest {
-        tenant: tier.tenant.clone(),
-    };
-    let info = tier
-        .controller
-        .get_tenant(request)
-        .await
-        .map_err(told)?
-        .into_inner();
+    let (mut controller, name) = tier_named(client, name).await?;
+    let info = reply(lookup::tenant(&mut controller, &name).await)?;
     let view = json!(Tenant::from(info.clone()));
     if as_json {
         output::one(view, tenant::json_of(&info));
         return Ok(());
     }
-    let branches = super::branch_tree::list(client, &tier.tenant, false).await?;
+    let branches = super::branch_tree::list(client, &name, false).await?;
     let cell = |column| branch::cell(&view, column);
     print(&[
         ("tenant", cell("name")),

@@ -6,15 +6,17 @@ use lakebed_proto::v1;
 use lakebed_proto::v1::replace_branch_request::Change;
 use serde_json::{Value, json};
 
-use super::branch_update::{refused, service};
-use super::{Tier, branch, confirm, deletion, in_time, repeat, restore, table, tier, tier_of, within};
+use super::branch_update::service;
+use super::{
+    branch, confirm, deletion, in_time, refused, repeat, restore, table, tier_named, tier_of, within,
+};
 use crate::cli::{ClientArgs, SnapshotCommand, SnapshotTarget};
 
 /// Runs one of them.
 pub async fn run(command: SnapshotCommand, as_json: bool) -> anyhow::Result<()> {
     match command {
         SnapshotCommand::Create { branch, name, client } => {
-            let (Tier { tenant, .. }, branch) = tier_of(&client, &branch).await?;
+            let (_, tenant, branch) = tier_of(&client, &branch).await?;
             let name = within(&tenant, &name.unwrap_or_default())?;
             let request = v1::CreateSnapshotRequest { tenant, branch, name };
             let created = in_time(service(&client).await?.create_snapshot(request)).await?;
@@ -41,7 +43,7 @@ pub async fn run(command: SnapshotCommand, as_json: bool) -> anyhow::Result<()> 
             keep_for,
         } => restore(&target, keep_as, keep_for.map(|it| it.0), as_json).await?,
         SnapshotCommand::Delete(target) => {
-            let (Tier { tenant, .. }, name) = tier_of(&target.client, &target.snapshot).await?;
+            let (_, tenant, name) = tier_of(&target.client, &target.snapshot).await?;
             if !target.yes && !as_json {
                 confirm::ask(&format!("Delete snapshot {tenant}/{name}?"))?;
             }
@@ -61,7 +63,7 @@ pub async fn run(command: SnapshotCommand, as_json: bool) -> anyhow::Result<()> 
             monthly,
             client,
         } => {
-            let (Tier { tenant, .. }, branch) = tier_of(&client, &branch).await?;
+            let (_, tenant, branch) = tier_of(&client, &branch).await?;
             let mut service = service(&client).await?;
             let schedule = if daily.or(weekly).or(monthly).is_some() {
                 let request = v1::SetSnapshotScheduleRequest {
@@ -103,9 +105,9 @@ async fn list(
     let (tenant, branch) = match (tenant, branch) {
         (_, Some(branch)) => tier_of(client, &branch)
             .await
-            .map(|(tier, branch)| (tier.tenant, branch))?,
+            .map(|(_, tenant, branch)| (tenant, branch))?,
         (Some(tenant), None) => (tenant, String::new()),
-        (None, None) => (tier(client).await?.tenant, String::new()),
+        (None, None) => (tier_named(client, None).await?.1, String::new()),
     };
     let mut request = v1::ListSnapshotsRequest {
         tenant,
@@ -134,7 +136,7 @@ async fn restore(
     keep_for: Option<u64>,
     as_json: bool,
 ) -> anyhow::Result<()> {
-    let (Tier { tenant, .. }, name) = tier_of(&target.client, &target.snapshot).await?;
+    let (_, tenant, name) = tier_of(&target.client, &target.snapshot).await?;
     let keep_as = within(&tenant, &keep_as.unwrap_or_default())?;
     if !target.yes && !as_json {
         restore::confirm(&format!("snapshot {tenant}/{name}"), true)?;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use lakebed_control_client::bootstrap::{DataDirectory, ImportNote, NewTenant, Retention};
-use lakebed_control_client::{listing, tenant};
+use lakebed_control_client::{listing, lookup, tenant};
 use lakebed_controller::http::Tenant;
 use lakebed_fs::owner::owner_of;
 use lakebed_input::{self as input, Bound, Bytes, Seconds};
@@ -15,7 +15,7 @@ use lakebed_types::TenantId;
 use serde_json::{Value, json};
 use tonic::transport::Channel;
 
-use super::{controller, deletion, encryption, import, table, told};
+use super::{controller, deletion, encryption, import, reply, table, told};
 use crate::cli::{ClientArgs, ProgramArgs, TenantCommand};
 use crate::names;
 use crate::output;
@@ -44,11 +44,7 @@ pub async fn run(command: TenantCommand, as_json: bool) -> anyhow::Result<()> {
             let key = encryption_key.as_deref();
             encryption::check(key)?;
             let (address, _) = controller(&client).await?;
-            // The controller's default is three, which a smaller local tier can never meet.
-            let safekeepers = match super::local_safekeepers(&client)? {
-                Some(few @ ..3) if safekeepers == 0 => few,
-                _ => safekeepers,
-            };
+            let safekeepers = super::safekeeper_count(&client, safekeepers)?;
             let tenant = NewTenant {
                 name,
                 branch,
@@ -89,7 +85,6 @@ pub async fn run(command: TenantCommand, as_json: bool) -> anyhow::Result<()> {
             secondaries,
             client,
         } => {
-            let (address, _) = controller(&client).await?;
             let limit = |value| v1::NewLimit { value };
             let bytes = |bound: Bound<Bytes>| limit(bound.some().map(|Bytes(bytes)| bytes));
             let request = v1::UpdateTenantRequest {
@@ -101,7 +96,7 @@ pub async fn run(command: TenantCommand, as_json: bool) -> anyhow::Result<()> {
                 protected: None,
                 secondaries,
             };
-            let channel = lakebed_transport::connect_lazy(&address)?;
+            let channel = super::channel(&client).await?;
             show(&[tenant::update(channel, request).await.map_err(told)?], as_json);
         }
         TenantCommand::Encrypt {
@@ -128,7 +123,7 @@ pub async fn run(command: TenantCommand, as_json: bool) -> anyhow::Result<()> {
                 Some(shards) => split(&mut client, name, shards, !no_wait).await?,
                 None => {
                     let request = v1::AbortSplitRequest { tenant: name };
-                    client.abort_split(request).await.map_err(told)?.into_inner()
+                    reply(client.abort_split(request).await)?
                 }
             };
             show(&[info], as_json);
@@ -172,10 +167,7 @@ pub async fn run(command: TenantCommand, as_json: bool) -> anyhow::Result<()> {
                 name: new_name.unwrap_or_default(),
             };
             let (_, mut client) = controller(&client).await?;
-            show(
-                &[client.undelete_tenant(request).await.map_err(told)?.into_inner()],
-                as_json,
-            );
+            show(&[reply(client.undelete_tenant(request).await)?], as_json);
         }
         TenantCommand::Protect { name, off, client } => {
             let request = v1::ProtectTenantRequest {
@@ -183,10 +175,7 @@ pub async fn run(command: TenantCommand, as_json: bool) -> anyhow::Result<()> {
                 protected: !off,
             };
             let (_, mut client) = controller(&client).await?;
-            show(
-                &[client.protect_tenant(request).await.map_err(told)?.into_inner()],
-                as_json,
-            );
+            show(&[reply(client.protect_tenant(request).await)?], as_json);
         }
     }
     Ok(())
@@ -203,7 +192,7 @@ async fn split(
         tenant: name.clone(),
         shards,
     };
-    let begun = client.split_tenant(request).await.map_err(told)?.into_inner();
+    let begun = reply(client.split_tenant(request).await)?;
     let id = TenantId::from_slice(&begun.tenant).map(|id| id.to_string());
     let id = id.context("the controller's answer has no tenant")?;
     if begun.split.is_empty() {
@@ -238,10 +227,7 @@ async fn split(
 
 /// A tenant as it is now, with what the controller says of it.
 async fn look(client: &mut ControllerClient<Channel>, id: &str) -> anyhow::Result<(v1::TenantInfo, String)> {
-    let request = v1::GetTenantRequest {
-        tenant: id.to_owned(),
-    };
-    let info = client.get_tenant(request).await.map_err(told)?.into_inner();
+    let info = reply(lookup::tenant(client, id).await)?;
     let lines = super::status::labelled(client)
         .await?
         .waiting_for(&[Topic::Tenant(id)]);

@@ -5,7 +5,7 @@ use lakebed_input::rfc3339;
 use lakebed_proto::v1;
 use serde_json::{Value, json};
 
-use super::{controller, table, told};
+use super::{controller, reply, table};
 use crate::cli::TokenCommand;
 use crate::output;
 
@@ -32,13 +32,7 @@ pub async fn run(command: TokenCommand, as_json: bool) -> anyhow::Result<()> {
                 branch: branch.to_owned(),
                 ttl_seconds: ttl.into(),
             };
-            let created = controller(&client)
-                .await?
-                .1
-                .create_token(request)
-                .await
-                .map_err(told)?
-                .into_inner();
+            let created = reply(controller(&client).await?.1.create_token(request).await)?;
             let info = created.info.unwrap_or_default();
             if as_json {
                 let mut line = to_json(&info);
@@ -60,7 +54,7 @@ pub async fn run(command: TokenCommand, as_json: bool) -> anyhow::Result<()> {
                 .1
                 .list_tokens(v1::ListTokensRequest {})
                 .await;
-            let mut tokens = listed.map_err(told)?.into_inner().tokens;
+            let mut tokens = reply(listed)?.tokens;
             tokens.sort_by_key(|token| (token.name.clone(), token.expires_unix_micros));
             list(&tokens, as_json);
         }
@@ -74,11 +68,7 @@ pub async fn run(command: TokenCommand, as_json: bool) -> anyhow::Result<()> {
                     .unwrap_or_default(),
                 id,
             )?;
-            let info = client
-                .revoke_token(v1::RevokeTokenRequest { id })
-                .await
-                .map_err(told)?
-                .into_inner();
+            let info = reply(client.revoke_token(v1::RevokeTokenRequest { id }).await)?;
             match as_json {
                 true => println!("{}", to_json(&info)),
                 false => eprintln!("token {} of {} is revoked", info.id, info.name),
@@ -90,7 +80,7 @@ pub async fn run(command: TokenCommand, as_json: bool) -> anyhow::Result<()> {
                 .1
                 .rotate_token_key(v1::RotateTokenKeyRequest { revoke })
                 .await;
-            let key = rotated.map_err(told)?.into_inner().key;
+            let key = reply(rotated)?.key;
             match as_json {
                 true => output::one(json!({ "id": key }), json!({ "key": key, "revoked": revoke })),
                 false => eprintln!(

@@ -11,7 +11,7 @@ use serde_json::json;
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
-use super::{Tier, branch, repeat, tier_of, told};
+use super::{branch, repeat, tier_of, told};
 use crate::cli::{ClientArgs, UpgradeArgs};
 use crate::roles::shutdown_on_signals;
 
@@ -26,7 +26,7 @@ pub async fn run(args: UpgradeArgs, as_json: bool) -> anyhow::Result<()> {
     } else {
         &args.from
     };
-    let (Tier { tenant, .. }, _) = tier_of(&args.client, qualified).await?;
+    let (_, tenant, _) = tier_of(&args.client, qualified).await?;
     let own = |given: &str| super::within(&tenant, given);
     let (source, name) = match args.switch {
         true => (own(&args.name)?, String::new()),

@@ -15,14 +15,9 @@ use super::compute_admin::AdminAddress;
 use super::compute_process;
 
 /// Context of an error that a new start cures. A replica fences nothing, so a supervisor may always restart it.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[error("the replica was stopped; start it again")]
 pub struct RestartReplica;
-
-impl std::fmt::Display for RestartReplica {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("the replica was stopped; start it again")
-    }
-}
 
 /// What the configuration asks a replica to show; `None` for a primary.
 pub fn target(config: &ComputeConfig) -> anyhow::Result<Option<Target>> {

@@ -17,6 +17,7 @@ use lakebed_blobstore::BlobStore;
 use lakebed_control_client::controller::told;
 use lakebed_control_client::controllers::Controllers;
 use lakebed_control_client::health::Checks;
+use lakebed_control_client::lookup;
 use lakebed_control_client::registration::{Registration, Report, fresh_incarnation, keep_reporting};
 use lakebed_fs::permissions::make_private;
 use lakebed_keys::{NodeKeys, Providers};
@@ -264,23 +265,18 @@ async fn is_importing(
     tenant: TenantId,
     timeline: TimelineId,
 ) -> anyhow::Result<bool> {
-    let request = v1::ResolveBranchRequest {
-        tenant: tenant.to_string(),
-        branch: timeline.to_string(),
-        read_only: true,
-    };
-    let (controllers, began, request) = (Controllers::new(controllers), Instant::now(), &request);
+    let (tenant, timeline) = (&tenant.to_string(), &timeline.to_string());
+    let (controllers, began) = (Controllers::new(controllers), Instant::now());
+    let request = |mut client| async move { lookup::branch(&mut client, tenant, timeline).await };
     loop {
-        match controllers
-            .call(IMPORT_CHECK / 4, |mut client| async move {
-                client.resolve_branch(request.clone()).await
-            })
-            .await
-        {
+        match controllers.call(IMPORT_CHECK / 4, request).await {
             Err(status) if status.code() == Code::Unavailable && began.elapsed() < IMPORT_CHECK => {
                 tokio::time::sleep(Duration::from_secs(1)).await
             }
             Err(status) if status.code() == Code::NotFound => return Ok(false),
+            Err(status) if status.code() == Code::PermissionDenied => {
+                anyhow::bail!("upgrade the controllers first")
+            }
             found => return Ok(found.map_err(told)?.state() == v1::BranchState::Importing),
         }
     }

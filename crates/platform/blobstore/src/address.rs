@@ -176,7 +176,7 @@ pub(crate) fn concurrency(
 }
 
 /// Keeps a secret that was typed into an address out of the logs.
-fn without_credentials(address: &str) -> String {
+pub fn without_credentials(address: &str) -> String {
     match (address.split_once("://"), address.rsplit_once('@')) {
         (Some((scheme, _)), Some((_, rest))) if scheme != "file" => format!("{scheme}://***@{rest}"),
         _ => address.to_owned(),
@@ -273,7 +273,7 @@ fn azure(container: &str, limits: &Limits, environment: &[(String, String)]) -> 
 }
 
 /// The variables with this prefix that the client library knows. The others are meant for other tools.
-fn settings<'a, K: FromStr>(
+pub fn settings<'a, K: FromStr>(
     environment: &'a [(String, String)],
     prefix: &'a str,
 ) -> impl Iterator<Item = (K, &'a String)> {
@@ -288,7 +288,7 @@ fn text<T>(built: Result<T, object_store::Error>) -> Result<T, String> {
 }
 
 /// Attempts are repeated one level up, where it is known what an answer that never came may mean.
-fn no_retries() -> RetryConfig {
+pub fn no_retries() -> RetryConfig {
     RetryConfig {
         max_retries: 0,
         ..RetryConfig::default()

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt, TryStreamExt};
 use object_store::multipart::{MultipartStore, PartId};
 use object_store::path::Path;
-use object_store::{GetOptions, MultipartId, MultipartUpload, ObjectStoreExt};
+use object_store::{GetOptions, GetResult, MultipartId, MultipartUpload, ObjectStoreExt};
 
 use crate::attempts::Operation;
 use crate::staged::Staged;
@@ -181,16 +181,17 @@ impl BlobStore {
     /// # Errors
     /// Timeout or failure of the store.
     pub async fn size(&self, path: &str) -> Result<Option<u64>, BlobError> {
+        Ok(self.head(path).await?.map(|found| found.meta.size))
+    }
+
+    /// The metadata of an object, if it exists.
+    pub(crate) async fn head(&self, path: &str) -> Result<Option<GetResult>, BlobError> {
         let place = Path::from(path);
         let looked = self.run("head", path, || {
-            let options = GetOptions {
-                head: true,
-                ..GetOptions::default()
-            };
-            self.store.get_opts(&place, options)
+            self.store.get_opts(&place, GetOptions::default().with_head(true))
         });
         match looked.await {
-            Ok(found) => Ok(Some(found.meta.size)),
+            Ok(found) => Ok(Some(found)),
             Err(BlobError::NotFound(_)) => Ok(None),
             Err(error) => Err(error),
         }

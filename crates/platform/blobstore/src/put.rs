@@ -16,7 +16,7 @@
 
 use bytes::Bytes;
 use object_store::path::Path;
-use object_store::{Attribute, AttributeValue, Attributes, GetOptions, ObjectStoreExt, PutMode, PutOptions};
+use object_store::{Attribute, AttributeValue, Attributes, ObjectStoreExt, PutMode, PutOptions};
 use tokio::time::Instant;
 
 use crate::attempts::Operation;
@@ -102,17 +102,8 @@ impl BlobStore {
 
     async fn holder(&self, path: &str, id: &str, bytes: &Bytes) -> Result<Holder, BlobError> {
         let place = Path::from(path);
-        let looked = self.run("head", path, || {
-            let options = GetOptions {
-                head: true,
-                ..GetOptions::default()
-            };
-            self.store.get_opts(&place, options)
-        });
-        let found = match looked.await {
-            Ok(found) => found,
-            Err(BlobError::NotFound(_)) => return Ok(Holder::Nobody),
-            Err(error) => return Err(error),
+        let Some(found) = self.head(path).await? else {
+            return Ok(Holder::Nobody);
         };
         if found
             .attributes

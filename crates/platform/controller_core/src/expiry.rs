@@ -8,7 +8,7 @@ use lakebed_placement::ancestry::Ancestry;
 use lakebed_placement::expiry::{ExpiryChange, has_work};
 use lakebed_placement::recovery::aftermath;
 use lakebed_placement::replicated::Tables;
-use lakebed_placement::{Change, Command, State, Tenant, TenantState, Timeline, TimelineState};
+use lakebed_placement::{Change, Command, State, Tenant, Timeline, TimelineState};
 use lakebed_types::{TenantId, TimelineId};
 
 use crate::Leader;
@@ -50,7 +50,7 @@ pub fn next_step(
     purge_unix_micros: i64,
 ) -> Option<ExpiryChange> {
     let (now, agents) = (core.writers.now, &core.agents);
-    let mut endpoints = state.tenants.get(&tenant)?.timelines.get(&id)?.endpoints.iter();
+    let mut endpoints = state.timeline(tenant, id)?.endpoints.iter();
     let may_run = endpoints.any(|(name, endpoint)| {
         endpoint
             .agent
@@ -104,7 +104,7 @@ impl Due {
         let Command::ExpireBranch { tenant, timeline } = self.command else {
             return None;
         };
-        let found = state.tenants.get(&tenant)?.timelines.get(&timeline)?;
+        let found = state.timeline(tenant, timeline)?;
         (found.state != TimelineState::Importing).then_some(timeline)
     }
 }
@@ -141,11 +141,7 @@ pub fn due(state: &State, now_unix_micros: i64) -> (Vec<Due>, Option<i64>) {
 
 fn due_with(state: &State, ancestry: &Ancestry, now_unix_micros: i64) -> (Vec<Due>, Option<i64>) {
     let (mut due, mut first) = (Vec::new(), None);
-    for (&tenant, found) in state
-        .tenants
-        .iter()
-        .filter(|(_, found)| found.state == TenantState::Active)
-    {
+    for (&tenant, found) in state.active_tenants() {
         let needed = LazyCell::new(|| ancestry.needed(found));
         let parents = LazyCell::new(|| ancestry.last_branch_points(state, found));
         let timelines = found

@@ -74,7 +74,7 @@ impl Handover {
 
     /// As [`of`](Self::of), by ID.
     pub fn find(state: &State, tenant: TenantId, timeline: TimelineId) -> Option<Handover> {
-        Handover::of((timeline, state.tenants.get(&tenant)?.timelines.get(&timeline)?))
+        Handover::of((timeline, state.timeline(tenant, timeline)?))
     }
 
     /// Stores the record.

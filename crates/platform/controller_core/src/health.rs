@@ -289,11 +289,7 @@ impl Health {
     /// Whether each timeline of a safekeeper has a spare that is not a member already.
     fn is_replaceable(&self, safekeeper: NodeId, state: &State) -> bool {
         let spares = self.spare_nodes(&["safekeeper"], state);
-        let timelines = state
-            .tenants
-            .values()
-            .flat_map(|tenant| tenant.timelines.values());
-        let mut sets = timelines.map(|timeline| &timeline.safekeepers.current);
+        let mut sets = state.timelines().map(|timeline| &timeline.safekeepers.current);
         !sets.any(|members| members.contains(&safekeeper) && spares.is_subset(members))
     }
 

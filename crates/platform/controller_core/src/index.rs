@@ -25,11 +25,7 @@ impl Index {
             version: state.version().cloned(),
             ..Index::default()
         };
-        for (id, tenant) in state
-            .tenants
-            .iter()
-            .filter(|(_, tenant)| tenant.purge_unix_micros.is_none())
-        {
+        for (id, tenant) in state.live_tenants() {
             for (branch, timeline) in &tenant.branches {
                 for (name, endpoint) in tenant
                     .timelines
@@ -73,10 +69,7 @@ impl Index {
 
     fn get<'a>(&self, state: &'a State, name: &EndpointName) -> Option<Located<'a>> {
         let (id, branch) = self.branches.get(name)?;
-        let tenant = state
-            .tenants
-            .get(id)
-            .filter(|tenant| tenant.purge_unix_micros.is_none())?;
+        let tenant = state.live_tenant(*id)?;
         let (timeline_id, timeline) = tenant.timelines.get_key_value(tenant.branches.get(branch)?)?;
         let (name, endpoint) = timeline.endpoints.get_key_value(name)?;
         Some(Located {

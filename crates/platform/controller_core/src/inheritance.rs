@@ -27,7 +27,7 @@ const NOT_INHERITED: [&str; 12] = [
 
 /// The primary endpoint of a timeline that is not deleted.
 pub fn primary_of(state: &State, tenant: TenantId, timeline: TimelineId) -> Option<(EndpointName, Endpoint)> {
-    let timeline = state.tenants.get(&tenant)?.timelines.get(&timeline);
+    let timeline = state.timeline(tenant, timeline);
     // A deleted branch has given up its endpoints' names.
     let timeline =
         timeline.filter(|found| found.deleted.is_none() && found.state != TimelineState::Deleting)?;
@@ -48,7 +48,7 @@ pub fn options_of(state: &State, tenant: TenantId, timeline: TimelineId) -> Opti
 pub(crate) fn last_options_of(state: &State, tenant: TenantId, timeline: TimelineId) -> Options {
     let options = || {
         let donor = state.endpoint_donor(tenant, timeline)?;
-        let found = state.tenants.get(&tenant)?.timelines.get(&donor)?;
+        let found = state.timeline(tenant, donor)?;
         Some(found.endpoints[found.primary()?].options())
     };
     options().unwrap_or_default()
@@ -100,7 +100,7 @@ pub fn edit_primary(
 
 /// The change that gives the primary of a branch that is being created the behaviour of its source's.
 pub fn for_new_branch(state: &State, tenant: TenantId, timeline: TimelineId) -> Option<EndpointChange> {
-    let found = state.tenants.get(&tenant)?.timelines.get(&timeline)?;
+    let found = state.timeline(tenant, timeline)?;
     // The endpoint that is created with a timeline takes its ID from it, unlike one that a restore has moved there.
     let is_new = found
         .endpoints

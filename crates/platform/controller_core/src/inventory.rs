@@ -119,11 +119,7 @@ fn listed(status: &v1::ControllerStatus) -> Vec<v1::ProcessInfo> {
 /// The largest groups, and how many are omitted. During a membership change, a branch counts with the set that is to stay.
 pub fn safekeeper_groups(state: &State) -> (Vec<v1::SafekeeperGroup>, u64) {
     let mut groups: BTreeMap<&BTreeSet<NodeId>, v1::SafekeeperGroup> = BTreeMap::new();
-    for tenant in state
-        .tenants
-        .values()
-        .filter(|tenant| tenant.purge_unix_micros.is_none())
-    {
+    for (_, tenant) in state.live_tenants() {
         for (branch, timeline) in &tenant.branches {
             let members = tenant.timelines[timeline].safekeepers.to_stay();
             let group = groups.entry(members).or_insert_with(|| v1::SafekeeperGroup {

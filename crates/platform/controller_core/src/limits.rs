@@ -172,12 +172,7 @@ pub fn limited(core: &Leader, state: &State, tables: &Tables) -> std::collection
         .sizes
         .keys()
         .filter_map(|name| Some(core.index.find(state, name).ok()?.tenant.0));
-    let is_live = |id: &TenantId| {
-        state
-            .tenants
-            .get(id)
-            .is_some_and(|it| it.purge_unix_micros.is_none())
-    };
+    let is_live = |id: &TenantId| state.live_tenant(*id).is_some();
     reported
         .chain(tables.limits().tenants())
         .filter(is_live)

@@ -192,10 +192,7 @@ pub fn report(
                 .or_insert_with(|| needs.clone());
         }
         known.needs.retain(|(tenant, id, lsn), _| {
-            let timeline = state
-                .tenants
-                .get(tenant)
-                .and_then(|tenant| tenant.timelines.get(id));
+            let timeline = state.timeline(*tenant, *id);
             timeline.is_some_and(|timeline| {
                 lsn.is_none_or(|lsn| {
                     timeline

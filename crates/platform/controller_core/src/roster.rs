@@ -75,11 +75,7 @@ impl Roster {
 
     /// How far the clock that dates a branch's commits is ahead of the leader's, unless they are synchronised.
     pub fn skew_of_primary(&self, state: &State, branch: &BranchRef) -> Option<i64> {
-        let timeline = state
-            .tenants
-            .get(&branch.tenant)?
-            .timelines
-            .get(&branch.timeline)?;
+        let timeline = state.timeline(branch.tenant, branch.timeline)?;
         let agent = timeline.endpoints.get(timeline.primary()?)?.agent.as_ref()?;
         let offset = self
             .entries

@@ -99,10 +99,6 @@ fn wanted(request: &v1::ChangeSafekeepersRequest) -> Result<Wanted, Status> {
     }
 }
 
-fn find(state: &State, tenant: TenantId, timeline: TimelineId) -> Option<&Timeline> {
-    state.tenants.get(&tenant)?.timelines.get(&timeline)
-}
-
 /// Whether the log has yet to record that this generation took effect. Every compute reports that again.
 pub fn awaits_settling(
     state: &State,
@@ -110,13 +106,14 @@ pub fn awaits_settling(
     timeline: TimelineId,
     generation: Generation,
 ) -> bool {
-    find(state, tenant, timeline)
+    state
+        .timeline(tenant, timeline)
         .is_some_and(|found| found.safekeepers.generation == generation && !found.has_settled())
 }
 
 /// Whether this attempt's learners are still to be promoted. The reconciler aborts the change if one is draining.
 pub fn awaits_learners(state: &State, tenant: TenantId, timeline: TimelineId, attempt: u64) -> bool {
-    find(state, tenant, timeline).is_some_and(|found| {
+    state.timeline(tenant, timeline).is_some_and(|found| {
         found
             .joining
             .as_ref()

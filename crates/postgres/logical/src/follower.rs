@@ -301,12 +301,7 @@ impl<'a> Follower<'a> {
     /// # Errors
     /// As [`Follower::resume`].
     pub async fn compare(&mut self) -> anyhow::Result<Vec<Finding>> {
-        let (
-            began,
-            Feed {
-                source, destination, ..
-            },
-        ) = (Instant::now(), self.feed);
+        let (began, source, destination) = (Instant::now(), &self.feed.source, &self.feed.destination);
         // Every change of a catalog ends a transaction.
         let [transactions, lsn] = self
             .server

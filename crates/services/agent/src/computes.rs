@@ -478,19 +478,10 @@ impl Computes {
             _ => None,
         }));
         let credentials = endpoint.and_then(|endpoint| credentials::directory(common, &endpoint.name));
-        arguments.extend(credentials.map(|path| format!("--credentials={}", path.display())));
-        arguments.extend(
-            process
-                .pg_bin
-                .iter()
-                .map(|path| format!("--pg-bin={}", path.display())),
-        );
-        arguments.extend(
-            common
-                .shim
-                .iter()
-                .map(|path| format!("--shim={}", path.display())),
-        );
+        let path = |option, path: &Option<PathBuf>| Some(format!("--{option}={}", path.as_ref()?.display()));
+        arguments.extend(path("credentials", &credentials));
+        arguments.extend(path("pg-bin", &process.pg_bin));
+        arguments.extend(path("shim", &common.shim));
         arguments.extend(
             common
                 .local_cache_bytes

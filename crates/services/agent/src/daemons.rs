@@ -348,7 +348,7 @@ fn recipe(
         config["node"]["tls"] = json!("prefer");
     }
     let text = toml::to_string(&config).with_context(|| format!("the configuration of {name}"))?;
-    write(&path, &text)?;
+    std::fs::write(&path, text).with_context(|| format!("writing {}", path.display()))?;
     Ok(Recipe {
         name: name.to_owned(),
         arguments: vec![role.to_owned(), format!("--config={}", path.display())],
@@ -359,8 +359,4 @@ fn recipe(
             .map(|filter| (FILTER_VARIABLE, filter.clone()))
             .collect(),
     })
-}
-
-fn write(path: &Path, text: &str) -> anyhow::Result<()> {
-    std::fs::write(path, text).with_context(|| format!("writing {}", path.display()))
 }

@@ -333,6 +333,10 @@ impl Agent {
         lock(&self.slots).get(name).cloned()
     }
 
+    fn run_of(&self, name: &str) -> Option<Arc<Run>> {
+        self.known(name)?.run()
+    }
+
     fn slot(&self, name: &str) -> Arc<Slot> {
         lock(&self.slots).entry(name.to_owned()).or_default().clone()
     }
@@ -514,7 +518,7 @@ impl Agent {
         {
             return;
         }
-        self.detach_run(slot).await;
+        self.detach_run(slot);
         let (info, name) = (run.process.info(), run.endpoint().name);
         if info.state() != ComputeState::Failed || run.process.is_stopping() {
             return;
@@ -580,7 +584,7 @@ impl Agent {
     }
 
     /// Ends the gateways' streams, and leaves the compute as it is. The caller holds `slot.changing`.
-    async fn detach_run(&self, slot: &Slot) -> Option<Arc<Run>> {
+    fn detach_run(&self, slot: &Slot) -> Option<Arc<Run>> {
         let run = lock(&slot.state).run.take()?;
         lock(&slot.state).changed = Some(Instant::now());
         if run.process.info().state() == ComputeState::Failed {
@@ -601,7 +605,7 @@ impl Agent {
         if !run.process.ended.is_cancelled() {
             self.computes.stop(&run.process.key, Some(&run.process)).await;
         }
-        self.detach_run(slot).await;
+        self.detach_run(slot);
     }
 }
 

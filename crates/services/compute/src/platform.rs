@@ -41,7 +41,7 @@ fn refusal(
         .iter()
         .map(|gap| format!("\nThe check is incomplete: {gap}"));
     // No host matches indexes that are partly rebuilt.
-    let advice = if transition.is_interrupted() {
+    let advice = if transition.is_interrupted() && components.is_subset(&transition.suspect()) {
         "To finish,"
     } else {
         "Use a host that matches, or"

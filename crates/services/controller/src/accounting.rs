@@ -149,9 +149,8 @@ fn report(layout: &Layout, survey: &Survey, activity: &Activity) -> v1::TenantUs
 /// Why a node gave no figures. It has no address, since a tenant's viewers read it.
 fn failure(error: &crate::nodes::NodeError) -> &'static str {
     tracing::debug!(%error, "a node did not report usage");
-    match error.code() {
-        // With credentials, a node refuses an RPC for which it has no rule.
-        Some(tonic::Code::Unimplemented | tonic::Code::PermissionDenied) => "is too old to report usage",
-        _ => "did not respond",
+    match error.is_unknown_call() {
+        true => "is too old to report usage",
+        false => "did not respond",
     }
 }

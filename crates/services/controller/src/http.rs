@@ -78,6 +78,11 @@ const MAX_CREATIONS: usize = 4;
 
 type Answer<T> = Result<Json<T>, Problem>;
 
+/// The API's view of a gRPC response.
+fn json_of<W, T: From<W>>(response: tonic::Response<W>) -> Answer<T> {
+    Ok(Json(response.into_inner().into()))
+}
+
 #[derive(Clone)]
 struct Api {
     rules: Arc<Rules>,

@@ -37,7 +37,7 @@ impl Members {
     }
 
     pub fn find(state: &State, tenant: TenantId, id: TimelineId) -> Option<Members> {
-        let timeline = state.tenants.get(&tenant)?.timelines.get(&id)?;
+        let timeline = state.timeline(tenant, id)?;
         Some(Members::of(state, tenant, (id, timeline)))
     }
 

@@ -63,12 +63,7 @@ pub fn sample(controller: &Arc<Controller>, samples: &mut Samples) {
     let state = controller.raft.state();
     sample_lake(controller, &state, samples);
     let conditions = controller.conditions(&state);
-    let tenants = || {
-        state
-            .tenants
-            .iter()
-            .filter(|(_, tenant)| tenant.purge_unix_micros.is_none())
-    };
+    let tenants = || state.live_tenants();
     let branches =
         tenants().flat_map(|(_, tenant)| tenant.branches.values().map(move |id| &tenant.timelines[id]));
     let stalled = branches.filter(|branch| {

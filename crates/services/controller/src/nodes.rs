@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use lakebed_proto::connect;
@@ -10,6 +10,8 @@ use lakebed_proto::v1::{self, safekeeper_client::SafekeeperClient};
 use lakebed_transport::with_causes;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
+
+use crate::lock;
 
 /// How long an overloaded node may take for a small request. Keep-alive ends the calls to one that is frozen or cut off much sooner.
 pub(crate) const OVERLOAD_TIMEOUT: Duration = Duration::from_secs(30);
@@ -60,6 +62,11 @@ impl NodeError {
         }
     }
 
+    /// Whether the node's release lacks the call. With credentials, it refuses one for which it has no rule.
+    pub(crate) fn is_unknown_call(&self) -> bool {
+        matches!(self.code(), Some(Code::Unimplemented | Code::PermissionDenied))
+    }
+
     /// The code of a node's own answer.
     pub fn code(&self) -> Option<Code> {
         match self {
@@ -76,11 +83,6 @@ pub struct Nodes {
 }
 
 impl Nodes {
-    fn channels(&self) -> MutexGuard<'_, BTreeMap<String, Channel>> {
-        // A map operation does not panic half-way; what is there is whole.
-        self.channels.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Connects where needed, calls, and waits no longer than `patience` for both.
     pub async fn call<T, F>(
         &self,
@@ -107,7 +109,7 @@ impl Nodes {
         if let Err(error) = &result
             && matches!(error.code(), None | Some(Code::Unavailable | Code::Unknown))
         {
-            self.channels().remove(address);
+            lock(&self.channels).remove(address);
         }
         result.map(Response::into_inner)
     }
@@ -124,20 +126,19 @@ impl Nodes {
 
     /// The connection to an address, which is opened if necessary.
     pub async fn channel(&self, address: &str) -> Result<Channel, NodeError> {
-        if let Some(channel) = self.channels().get(address) {
+        if let Some(channel) = lock(&self.channels).get(address) {
             return Ok(channel.clone());
         }
         let channel = connect(address).await.map_err(|error| NodeError::Connect {
             address: address.to_owned(),
             reason: with_causes(&error),
         })?;
-        self.channels().insert(address.to_owned(), channel.clone());
+        lock(&self.channels).insert(address.to_owned(), channel.clone());
         Ok(channel)
     }
 
     /// Closes the connections to all other addresses.
     pub fn keep(&self, addresses: &BTreeSet<&str>) {
-        self.channels()
-            .retain(|address, _| addresses.contains(address.as_str()));
+        lock(&self.channels).retain(|address, _| addresses.contains(address.as_str()));
     }
 }

@@ -109,13 +109,11 @@ impl Reconciler {
 
     fn count(&self, state: &State) {
         let metrics = &self.controller.metrics;
-        let timelines = state.tenants.values().map(|tenant| &tenant.timelines);
         metrics.nodes.set(gauge(state.nodes.len()));
         metrics.tenants.set(gauge(state.tenants.len()));
-        metrics
-            .timelines
-            .set(gauge(timelines.clone().map(|all| all.len()).sum::<usize>()));
-        let changing = timelines.flatten().filter(|(_, timeline)| timeline.is_changing());
+        let counts = state.tenants.values().map(|tenant| tenant.timelines.len());
+        metrics.timelines.set(gauge(counts.sum::<usize>()));
+        let changing = state.timelines().filter(|timeline| timeline.is_changing());
         metrics.safekeepers_changing.set(gauge(changing.count()));
     }
 

@@ -6,7 +6,7 @@ use lakebed_layer::MergeCount;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
-use prometheus_client::registry::Registry;
+use prometheus_client::registry::{Metric, Registry};
 
 use crate::catalogue::Catalogue;
 use crate::timeline::Timeline;
@@ -97,203 +97,128 @@ pub struct Metrics {
     pub secondary_bytes: Gauge,
 }
 
+/// Registers a metric and returns its handle.
+fn add<M: Metric + Clone>(registry: &mut Registry, name: &str, help: &str, metric: M) -> M {
+    registry.register(name, help, metric.clone());
+    metric
+}
+
+/// As [`add`], for a metric that needs no parameters.
+fn plain<M: Metric + Clone + Default>(registry: &mut Registry, name: &str, help: &str) -> M {
+    add(registry, name, help, M::default())
+}
+
 impl Metrics {
     /// Makes the metrics and registers them.
     pub fn register(registry: &mut Registry) -> Metrics {
-        let metrics = Metrics {
-            pages: Counter::default(),
-            page_streams: Gauge::default(),
-            page_failures: Counter::default(),
-            page_seconds: Histogram::new(exponential_buckets(0.000_005, 2.0, 18)),
-            page_chain_length: Histogram::new(CHAIN_LENGTHS),
-            page_layers: Histogram::new(LAYERS),
-            page_blocks: Histogram::new(LAYERS),
-            layer_reads: Counter::default(),
-            page_redo_seconds: Histogram::new(exponential_buckets(0.000_001, 2.0, 18)),
-            read_images: Counter::default(),
-            read_images_refused: Counter::default(),
-            records: Counter::default(),
-            feed_errors: Counter::default(),
-            flushes: Counter::default(),
-            flush_failures: Counter::default(),
-            merges: Counter::default(),
-            merges_of_level0: Counter::default(),
-            merges_of_read_often: Counter::default(),
-            compaction_failures: Counter::default(),
-            compaction_read_bytes: Counter::default(),
-            compaction_written_bytes: Counter::default(),
-            compaction_images: Counter::default(),
-            compaction_dropped: Counter::default(),
-            pages_detached: Counter::default(),
-            objects_removed: Counter::default(),
-            pages_from_disk: Counter::default(),
-            pages_not_kept: Counter::default(),
-            layer_bytes: Gauge::default(),
-            history_bytes: Gauge::default(),
-            copied_layers: Gauge::default(),
-            dead_bytes: Gauge::default(),
-            catalogue_versions: Gauge::default(),
-            layers_copied: Counter::default(),
-            leases: Gauge::default(),
-            secondary_shards: Gauge::default(),
-            secondary_bytes: Gauge::default(),
-        };
-        let m = &metrics;
-        registry.register("pageserver_pages", "Pages served", m.pages.clone());
-        registry.register(
-            "pageserver_page_streams",
-            "Open page streams",
-            m.page_streams.clone(),
-        );
-        registry.register(
-            "pageserver_page_failures",
-            "Page requests that failed",
-            m.page_failures.clone(),
-        );
-        registry.register(
-            "pageserver_page_seconds",
-            "Time to build a page",
-            m.page_seconds.clone(),
-        );
-        registry.register(
-            "pageserver_page_chain_length",
-            "Values that were replayed for a page",
-            m.page_chain_length.clone(),
-        );
-        registry.register(
-            "pageserver_page_layers",
-            "Layers that had a page that was served",
-            m.page_layers.clone(),
-        );
-        registry.register(
-            "pageserver_page_blocks",
-            "Blocks of layers that were read for a page",
-            m.page_blocks.clone(),
-        );
-        registry.register(
-            "pageserver_layer_reads",
-            "Layer reads; subtract pageserver_local_waits for local hits",
-            m.layer_reads.clone(),
-        );
-        registry.register(
-            "pageserver_page_redo_seconds",
-            "Time of the replay of a page",
-            m.page_redo_seconds.clone(),
-        );
-        registry.register(
-            "pageserver_read_images",
-            "Images made of pages that reads found with long chains",
-            m.read_images.clone(),
-        );
-        registry.register(
-            "pageserver_read_images_refused",
-            "Pages with long chains that found the queue for images full",
-            m.read_images_refused.clone(),
-        );
-        let compaction = [
-            ("merges", "Completed compactions", &m.merges),
-            (
-                "merges_of_level0",
-                "Compactions within level 0",
-                &m.merges_of_level0,
+        let r = registry.sub_registry_with_prefix("pageserver");
+        Metrics {
+            pages: plain(r, "pages", "Pages served"),
+            page_streams: plain(r, "page_streams", "Open page streams"),
+            page_failures: plain(r, "page_failures", "Page requests that failed"),
+            page_seconds: add(
+                r,
+                "page_seconds",
+                "Time to build a page",
+                Histogram::new(exponential_buckets(0.000_005, 2.0, 18)),
             ),
-            (
-                "merges_of_read_often",
+            page_chain_length: add(
+                r,
+                "page_chain_length",
+                "Values that were replayed for a page",
+                Histogram::new(CHAIN_LENGTHS),
+            ),
+            page_layers: add(
+                r,
+                "page_layers",
+                "Layers that had a page that was served",
+                Histogram::new(LAYERS),
+            ),
+            page_blocks: add(
+                r,
+                "page_blocks",
+                "Blocks of layers that were read for a page",
+                Histogram::new(LAYERS),
+            ),
+            layer_reads: plain(
+                r,
+                "layer_reads",
+                "Layer reads; subtract pageserver_local_waits for local hits",
+            ),
+            page_redo_seconds: add(
+                r,
+                "page_redo_seconds",
+                "Time of the replay of a page",
+                Histogram::new(exponential_buckets(0.000_001, 2.0, 18)),
+            ),
+            read_images: plain(
+                r,
+                "read_images",
+                "Images made of pages that reads found with long chains",
+            ),
+            read_images_refused: plain(
+                r,
+                "read_images_refused",
+                "Pages with long chains that found the queue for images full",
+            ),
+            merges: plain(r, "compaction_merges", "Completed compactions"),
+            merges_of_level0: plain(r, "compaction_merges_of_level0", "Compactions within level 0"),
+            merges_of_read_often: plain(
+                r,
+                "compaction_merges_of_read_often",
                 "Compactions that created images of frequently read pages",
-                &m.merges_of_read_often,
             ),
-            (
-                "failures",
-                "Failed attempts of compaction",
-                &m.compaction_failures,
-            ),
-            (
-                "read_bytes",
-                "Bytes that compaction read",
-                &m.compaction_read_bytes,
-            ),
-            (
-                "written_bytes",
-                "Bytes that compaction wrote",
-                &m.compaction_written_bytes,
-            ),
-            ("images", "Images that compaction made", &m.compaction_images),
-            ("dropped", "Values that compaction dropped", &m.compaction_dropped),
-            (
-                "pages_detached",
+            compaction_failures: plain(r, "compaction_failures", "Failed attempts of compaction"),
+            compaction_read_bytes: plain(r, "compaction_read_bytes", "Bytes that compaction read"),
+            compaction_written_bytes: plain(r, "compaction_written_bytes", "Bytes that compaction wrote"),
+            compaction_images: plain(r, "compaction_images", "Images that compaction made"),
+            compaction_dropped: plain(r, "compaction_dropped", "Values that compaction dropped"),
+            pages_detached: plain(
+                r,
+                "compaction_pages_detached",
                 "Pages copied from a parent to detach a branch",
-                &m.pages_detached,
             ),
-            (
-                "objects_removed",
-                "Unreferenced objects deleted",
-                &m.objects_removed,
+            objects_removed: plain(r, "compaction_objects_removed", "Unreferenced objects deleted"),
+            pages_from_disk: plain(
+                r,
+                "pages_from_disk",
+                "Pages for which a block was not in the operating system's page cache",
             ),
-        ];
-        for (name, help, counter) in compaction {
-            registry.register(format!("pageserver_compaction_{name}"), help, counter.clone());
-        }
-        registry.register(
-            "pageserver_pages_from_disk",
-            "Pages for which a block was not in the operating system's page cache",
-            m.pages_from_disk.clone(),
-        );
-        registry.register(
-            "pageserver_pages_not_kept",
-            "Page requests older than the retained history",
-            m.pages_not_kept.clone(),
-        );
-        let history = [
-            ("layer_bytes", "Bytes of all layers", &m.layer_bytes),
-            ("history_bytes", "Bytes of layers of history", &m.history_bytes),
-            (
+            pages_not_kept: plain(
+                r,
+                "pages_not_kept",
+                "Page requests older than the retained history",
+            ),
+            layer_bytes: plain(r, "layer_bytes", "Bytes of all layers"),
+            history_bytes: plain(r, "history_bytes", "Bytes of layers of history"),
+            copied_layers: plain(
+                r,
                 "copied_layers",
                 "Layers from before a split that are still to be rewritten without the pages of other shards",
-                &m.copied_layers,
             ),
-            (
+            dead_bytes: plain(
+                r,
                 "dead_bytes",
                 "Bytes in layers of pages that were dropped or truncated before the retention period",
-                &m.dead_bytes,
             ),
-            (
+            catalogue_versions: plain(
+                r,
                 "catalogue_versions",
                 "Versions of relation sizes, files, commit times and the like that are in memory",
-                &m.catalogue_versions,
             ),
-            ("leases", "LSNs retained by a lease", &m.leases),
-            (
-                "secondary_shards",
-                "Shards for which this node is a secondary",
-                &m.secondary_shards,
+            leases: plain(r, "leases", "LSNs retained by a lease"),
+            secondary_shards: plain(r, "secondary_shards", "Shards for which this node is a secondary"),
+            secondary_bytes: plain(r, "secondary_bytes", "Bytes of local layers kept as a secondary"),
+            layers_copied: plain(
+                r,
+                "layers_copied",
+                "Layers copied in object storage for shards that are split off",
             ),
-            (
-                "secondary_bytes",
-                "Bytes of local layers kept as a secondary",
-                &m.secondary_bytes,
-            ),
-        ];
-        for (name, help, gauge) in history {
-            registry.register(format!("pageserver_{name}"), help, gauge.clone());
+            records: plain(r, "records", "WAL records ingested"),
+            feed_errors: plain(r, "feed_errors", "Failed connections to safekeepers"),
+            flushes: plain(r, "flushes", "Layers stored"),
+            flush_failures: plain(r, "flush_failures", "Failed attempts to store a layer"),
         }
-        registry.register(
-            "pageserver_layers_copied",
-            "Layers copied in object storage for shards that are split off",
-            m.layers_copied.clone(),
-        );
-        registry.register("pageserver_records", "WAL records ingested", m.records.clone());
-        registry.register(
-            "pageserver_feed_errors",
-            "Failed connections to safekeepers",
-            m.feed_errors.clone(),
-        );
-        registry.register("pageserver_flushes", "Layers stored", m.flushes.clone());
-        registry.register(
-            "pageserver_flush_failures",
-            "Failed attempts to store a layer",
-            m.flush_failures.clone(),
-        );
-        metrics
     }
 
     /// Counts pages that were served: all of them in one metric, then in the next, for between threads a metric goes to and fro.

@@ -133,10 +133,7 @@ impl Loaded {
     ) -> Result<Loaded, LoadError> {
         check_segments(state)?;
         let (format, start) = (wal_format(state), state.truncate);
-        let known = Boundary {
-            lsn: start,
-            record_start: Lsn::INVALID,
-        };
+        let known = Boundary::at(start);
         let positions = || LoadError::Positions(start);
         if state.commit != start {
             return Err(positions());

@@ -40,6 +40,14 @@ impl Findings {
         });
     }
 
+    fn error(&mut self, check: &str, message: impl Into<String>, fix: impl Into<String>) {
+        self.add(Severity::Error, check, message, fix);
+    }
+
+    fn warn(&mut self, check: &str, message: impl Into<String>, fix: impl Into<String>) {
+        self.add(Severity::Warning, check, message, fix);
+    }
+
     fn worst_first(mut self) -> Vec<FollowerFinding> {
         self.0.sort_by_key(|finding| -finding.severity);
         self.0
@@ -111,8 +119,7 @@ impl Sql {
                 "let role {} connect to them; at most {MAX_DATABASES} are checked",
                 address.target.user
             );
-            out.add(
-                Severity::Warning,
+            out.warn(
                 "databases",
                 format!("these databases were not checked: {}", some_of(&skipped)),
                 fix,

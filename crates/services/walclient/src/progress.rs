@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use lakebed_types::Lsn;
@@ -14,9 +14,10 @@ use prometheus_client::registry::Registry;
 use serde_json::json;
 
 /// What the client does.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Phase {
     /// It looks for the server, the controller or the quorum.
+    #[default]
     Connecting,
     /// The server's files are being copied to the shards.
     BaseBackup,
@@ -41,7 +42,7 @@ impl Phase {
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct State {
     phase: Phase,
     trouble: Option<String>,
@@ -58,7 +59,7 @@ struct State {
 }
 
 /// Numbers that one task writes and any reads.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Progress {
     state: Mutex<State>,
     /// Bytes of the base backup that were received.
@@ -79,51 +80,25 @@ pub struct Progress {
     pub restarts: AtomicU64,
 }
 
-impl Default for Progress {
-    fn default() -> Progress {
-        Progress {
-            state: Mutex::new(State {
-                phase: Phase::Connecting,
-                trouble: None,
-                synchronous: None,
-                behind_since: None,
-                timeline: None,
-                has_worked: false,
-                contact: None,
-            }),
-            backup_done: AtomicU64::new(0),
-            backup_total: AtomicU64::new(0),
-            consistent: AtomicU64::new(0),
-            server_end: AtomicU64::new(0),
-            committed: AtomicU64::new(0),
-            schema: AtomicU64::new(0),
-            received_bytes: AtomicU64::new(0),
-            restarts: AtomicU64::new(0),
-        }
-    }
-}
-
 impl Progress {
-    fn change(&self, change: impl FnOnce(&mut State)) {
-        change(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner));
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Enters a phase; what was wrong is over.
     pub fn enter(&self, phase: Phase) {
         tracing::info!(phase = phase.name(), "wal-client");
-        self.change(|state| {
-            state.phase = phase;
-            state.trouble = None;
-            state.has_worked |= matches!(phase, Phase::BaseBackup | Phase::Streaming);
-        });
+        let mut state = self.state();
+        state.phase = phase;
+        state.trouble = None;
+        state.has_worked |= matches!(phase, Phase::BaseBackup | Phase::Streaming);
     }
 
     /// Something is wrong, and it is tried again.
     pub fn trouble(&self, what: String) {
-        self.change(|state| {
-            state.phase = Phase::Connecting;
-            state.trouble = Some(what);
-        });
+        let mut state = self.state();
+        state.phase = Phase::Connecting;
+        state.trouble = Some(what);
     }
 
     /// Says in the log how far the base backup is.
@@ -135,29 +110,28 @@ impl Progress {
 
     /// Whether a base backup or a stream has begun, once.
     pub fn has_worked(&self) -> bool {
-        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        state.has_worked
+        self.state().has_worked
     }
 
     /// Whether the server waits for this client at commits.
     pub fn set_synchronous(&self, synchronous: bool) {
-        self.change(|state| state.synchronous = Some(synchronous));
+        self.state().synchronous = Some(synchronous);
     }
 
     /// The server has responded.
     pub fn heard(&self) {
-        self.change(|state| state.contact = Some(Instant::now()));
+        self.state().contact = Some(Instant::now());
     }
 
     /// The phase, the current error, and when the server last responded.
     pub fn condition(&self) -> (Phase, Option<String>, Option<Instant>) {
-        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = self.state();
         (state.phase, state.trouble.clone(), state.contact)
     }
 
     /// Which timeline it feeds.
     pub fn set_timeline(&self, timeline: String) {
-        self.change(|state| state.timeline = Some(timeline));
+        self.state().timeline = Some(timeline);
     }
 
     /// Where server and quorum are.
@@ -165,9 +139,8 @@ impl Progress {
         self.server_end.fetch_max(server_end.0, Ordering::Relaxed);
         self.committed.store(committed.0, Ordering::Relaxed);
         let behind = committed.0 < self.server_end.load(Ordering::Relaxed);
-        self.change(|state| {
-            state.behind_since = behind.then(|| state.behind_since.unwrap_or_else(Instant::now));
-        });
+        let mut state = self.state();
+        state.behind_since = behind.then(|| state.behind_since.unwrap_or_else(Instant::now));
     }
 }
 
@@ -184,35 +157,27 @@ pub struct Inspect {
 impl Inspect {
     /// Why the server's WAL does not arrive; none while it does, or a base backup does.
     pub fn trouble(&self) -> Option<String> {
-        let state = self.progress.state.lock().unwrap_or_else(PoisonError::into_inner);
-        state.trouble.clone()
+        self.progress.state().trouble.clone()
     }
 
     fn lag(&self) -> (u64, f64) {
-        let (server, committed) = (
-            self.load(&self.progress.server_end),
-            self.load(&self.progress.committed),
-        );
-        let state = self.progress.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let (server, committed) = (load(&self.progress.server_end), load(&self.progress.committed));
+        let state = self.progress.state();
         let seconds = state
             .behind_since
             .map_or(0.0, |since| since.elapsed().as_secs_f64());
         (server.saturating_sub(committed), seconds)
     }
 
-    fn load(&self, number: &AtomicU64) -> u64 {
-        number.load(Ordering::Relaxed)
-    }
-
     /// What `/v1/status` tells.
     pub fn status_json(&self) -> serde_json::Value {
         let progress = &self.progress;
         let (lag_bytes, lag_seconds) = self.lag();
-        let lsn = |number: &AtomicU64| match self.load(number) {
+        let lsn = |number: &AtomicU64| match load(number) {
             0 => None,
             lsn => Some(Lsn(lsn).to_string()),
         };
-        let state = progress.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = progress.state();
         json!({
             "role": "wal-client",
             "server": self.server,
@@ -224,16 +189,16 @@ impl Inspect {
             "phase": state.phase.name(),
             "trouble": state.trouble,
             "base_backup": {
-                "bytes": self.load(&progress.backup_done),
-                "estimated_bytes": self.load(&progress.backup_total),
+                "bytes": load(&progress.backup_done),
+                "estimated_bytes": load(&progress.backup_total),
                 "consistent_lsn": lsn(&progress.consistent),
             },
             "server_lsn": lsn(&progress.server_end),
             "committed_lsn": lsn(&progress.committed),
             "lag_bytes": lag_bytes,
             "lag_seconds": lag_seconds,
-            "received_bytes": self.load(&progress.received_bytes),
-            "restarts": self.load(&progress.restarts),
+            "received_bytes": load(&progress.received_bytes),
+            "restarts": load(&progress.restarts),
         })
     }
 
@@ -261,17 +226,17 @@ impl Collector for Inspect {
             (
                 "wal_client_committed_lsn",
                 "End of what a quorum has",
-                self.load(&progress.committed) as f64,
+                load(&progress.committed) as f64,
             ),
             (
                 "wal_client_backup_bytes",
                 "Bytes of the base backup that were received",
-                self.load(&progress.backup_done) as f64,
+                load(&progress.backup_done) as f64,
             ),
             (
                 "wal_client_backup_estimated_bytes",
                 "Size of the base backup as the server estimated it",
-                self.load(&progress.backup_total) as f64,
+                load(&progress.backup_total) as f64,
             ),
         ];
         for (name, help, value) in gauges {
@@ -292,10 +257,14 @@ impl Collector for Inspect {
             ),
         ];
         for (name, help, value) in counters {
-            let counter = ConstCounter::new(self.load(value));
+            let counter = ConstCounter::new(load(value));
             let metric = encoder.encode_descriptor(name, help, None, counter.metric_type())?;
             counter.encode(metric)?;
         }
         Ok(())
     }
+}
+
+fn load(number: &AtomicU64) -> u64 {
+    number.load(Ordering::Relaxed)
 }

@@ -1,13 +1,12 @@
 //! Branches and their timelines: creation, progress, deletion.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use lakebed_types::{Generation, Lsn, NodeId, TenantId, TimelineId};
+use lakebed_types::{Lsn, NodeId, TenantId, TimelineId};
 
-use super::{Applied, MAX_SAFEKEEPERS, changed, deletion};
+use super::{Applied, MAX_SAFEKEEPERS, changed, deletion, importing_root};
 use crate::command::{Outcome, Rejection};
 use crate::name::Name;
-use crate::retention::Horizon;
 use crate::state::*;
 
 impl State {
@@ -80,12 +79,7 @@ impl State {
         }
         let now = self.clock_unix_micros;
         let tenant = self.tenant_mut(id)?;
-        if tenant.state != TenantState::Active {
-            return Err(Rejection::TenantIs {
-                name: tenant.name.clone(),
-                state: tenant.state,
-            });
-        }
+        tenant.require(TenantState::Active)?;
         if taken {
             return Err(Rejection::IdTaken);
         }
@@ -93,12 +87,7 @@ impl State {
             .timelines
             .get(&parent_id)
             .ok_or(Rejection::NoTimeline(parent_id))?;
-        if parent.state != TimelineState::Active {
-            return Err(Rejection::TimelineIs {
-                timeline: parent_id,
-                state: parent.state,
-            });
-        }
+        parent.require(parent_id, TimelineState::Active)?;
         if parent.is_retained() {
             return Err(Rejection::Invalid(
                 "the branch that held this state has been purged",
@@ -130,32 +119,13 @@ impl State {
                 "the last record must start before the branch point",
             ));
         }
+        let safekeepers = safekeepers.unwrap_or_else(|| parent.safekeepers.to_stay().clone());
         Ok(Timeline {
             state: TimelineState::Creating,
             parent: Some(parent_id),
-            detaching: false,
             start_lsn: lsn,
             start_last_record: last_record,
-            consistent_lsn: Lsn::INVALID,
-            safekeepers: SafekeeperSet {
-                generation: Generation(1),
-                current: safekeepers.unwrap_or_else(|| parent.safekeepers.to_stay().clone()),
-                next: None,
-            },
-            created_on: BTreeSet::new(),
-            settled_generation: Generation::default(),
-            leaving: BTreeSet::new(),
-            joining: None,
-            attempts: 0,
-            timed_out: None,
-            created_unix_micros: now,
-            horizon: Horizon::default(),
-            expires_unix_micros: None,
-            protected: false,
-            deleted: None,
-            pinned: false,
-            request: None,
-            endpoints: BTreeMap::new(),
+            ..importing_root(safekeepers, now)
         })
     }
 
@@ -177,16 +147,10 @@ impl State {
         created_on: &BTreeSet<NodeId>,
     ) -> Applied {
         let timeline = self.timeline_mut(id, timeline_id)?;
-        match timeline.state {
-            TimelineState::Active => return Ok(Outcome::Unchanged),
-            TimelineState::Creating => {}
-            state => {
-                return Err(Rejection::TimelineIs {
-                    timeline: timeline_id,
-                    state,
-                });
-            }
+        if timeline.state == TimelineState::Active {
+            return Ok(Outcome::Unchanged);
         }
+        timeline.require(timeline_id, TimelineState::Creating)?;
         let created_on = &timeline.created_on | &(created_on & &timeline.keepers());
         if !timeline.safekeepers.is_quorum(|node| created_on.contains(&node)) {
             return Err(Rejection::Invalid(
@@ -207,12 +171,7 @@ impl State {
         let timeline_id = named(tenant, name)?;
         self.check_writable(timeline_id)?;
         let timeline = self.timeline_mut(id, timeline_id)?;
-        if timeline.state != TimelineState::Active {
-            return Err(Rejection::TimelineIs {
-                timeline: timeline_id,
-                state: timeline.state,
-            });
-        }
+        timeline.require(timeline_id, TimelineState::Active)?;
         if timeline.parent.is_none() {
             return Ok(Outcome::Unchanged);
         }
@@ -254,12 +213,7 @@ impl State {
         let Some(timeline) = tenant.timelines.get(&timeline_id) else {
             return Ok(Outcome::Unchanged);
         };
-        if timeline.state != TimelineState::Deleting {
-            return Err(Rejection::TimelineIs {
-                timeline: timeline_id,
-                state: timeline.state,
-            });
-        }
+        timeline.require(timeline_id, TimelineState::Deleting)?;
         if tenant.children(timeline_id).next().is_some() {
             return Err(Rejection::NotEmpty);
         }

@@ -104,10 +104,7 @@ impl State {
     ) -> Applied {
         self.check_complete(id)?;
         self.check_writable(timeline)?;
-        let tenant = self
-            .tenants
-            .get(&id)
-            .filter(|tenant| tenant.purge_unix_micros.is_none());
+        let tenant = self.live_tenant(id);
         let tenant = tenant.ok_or_else(|| Rejection::NoTenant(id.to_string()))?;
         let (branch, found) = tenant
             .name_of(timeline)

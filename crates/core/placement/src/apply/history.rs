@@ -18,12 +18,7 @@ impl State {
             .timelines
             .get_mut(&timeline_id)
             .ok_or(Rejection::NoTimeline(timeline_id))?;
-        if timeline.state != TimelineState::Active {
-            return Err(Rejection::TimelineIs {
-                timeline: timeline_id,
-                state: timeline.state,
-            });
-        }
+        timeline.require(timeline_id, TimelineState::Active)?;
         if to.lsn <= timeline.horizon.lsn || to.lsn <= timeline.start_lsn {
             return Ok(Outcome::Unchanged);
         }

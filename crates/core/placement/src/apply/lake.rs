@@ -129,17 +129,11 @@ impl State {
         if self.find_job(name.as_str()).is_some() {
             return Err(LakeRejection::Exists(name).into());
         }
-        let owner = self
-            .tenants
-            .get(&tenant)
-            .filter(|found| found.purge_unix_micros.is_none());
+        let owner = self.live_tenant(tenant);
         let owner = owner.ok_or_else(|| Rejection::NoTenant(tenant.to_string()))?;
         let found = owner.name_of(timeline).zip(owner.timelines.get(&timeline));
         let (branch, found) = found.ok_or(Rejection::NoTimeline(timeline))?;
-        if found.state != TimelineState::Active {
-            let state = found.state;
-            return Err(Rejection::TimelineIs { timeline, state });
-        }
+        found.require(timeline, TimelineState::Active)?;
         self.check_complete(tenant)?;
         for (other, job) in self.jobs() {
             if let Some(target) = spec.shared_target(&job.spec, job.timeline == timeline) {
@@ -404,9 +398,7 @@ impl State {
     /// After any change: removes what belonged to purged branches and tenants, and ends the copies of deleted ones.
     pub(super) fn settle_lake(&mut self) -> Result<(), Rejection> {
         let is_purged = |job: &Job| {
-            let timeline = self.tenants.get(&job.tenant);
-            let timeline = timeline.and_then(|tenant| tenant.timelines.get(&job.timeline));
-            timeline
+            self.timeline(job.tenant, job.timeline)
                 .is_none_or(|timeline| timeline.state == TimelineState::Deleting || timeline.is_retained())
         };
         let is_cut_off = |job: &Job| matches!(job.copy, CopyState::Running(_)) && self.is_branch_deleted(job);

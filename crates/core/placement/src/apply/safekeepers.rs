@@ -34,13 +34,7 @@ impl State {
         }
         self.all_registered(safekeepers, NodeRole::Safekeeper)?;
         let timeline = self.timeline_mut(id, timeline_id)?;
-        if timeline.state != TimelineState::Active {
-            let state = timeline.state;
-            return Err(Rejection::TimelineIs {
-                timeline: timeline_id,
-                state,
-            });
-        }
+        timeline.require(timeline_id, TimelineState::Active)?;
         let set = &timeline.safekeepers;
         if set.generation != from {
             return Err(Rejection::OtherGeneration(set.generation));

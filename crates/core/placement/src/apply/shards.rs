@@ -82,12 +82,7 @@ impl State {
     pub(super) fn split_shards(&mut self, id: TenantId, nodes: &[NodeId]) -> Applied {
         self.all_registered(nodes, NodeRole::Pageserver)?;
         let tenant = self.tenant_mut(id)?;
-        if tenant.state != TenantState::Active {
-            return Err(Rejection::TenantIs {
-                name: tenant.name.clone(),
-                state: tenant.state,
-            });
-        }
+        tenant.require(TenantState::Active)?;
         let (now, wanted) = (tenant.shards.len(), nodes.len());
         if now == wanted || tenant.split.len() == wanted {
             return Ok(Outcome::Unchanged);
@@ -215,10 +210,6 @@ fn keep_splits_above(tenant: &mut Tenant) {
 
 /// Shards that are to be deleted with all that they have.
 pub(super) fn give_up(tenant: &mut Tenant, shards: Vec<ShardPlacement>) {
-    let count = u8::try_from(shards.len()).ok().and_then(ShardCount::new);
-    for (index, placement) in (0..).zip(shards) {
-        let shard = count.and_then(|count| ShardIdentity::new(index, count));
-        let former = shard.map(|shard| FormerShard { shard, placement });
-        tenant.former.extend(former);
-    }
+    let former = identified(&shards).map(|(shard, placement)| FormerShard { shard, placement });
+    tenant.former.extend(former);
 }

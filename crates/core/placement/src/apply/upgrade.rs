@@ -179,10 +179,8 @@ fn switch(
     (name, of, keep_as): (Name, TimelineId, Name),
     head: Lsn,
 ) -> Applied {
-    match state.timeline_mut(id, timeline)?.state {
-        TimelineState::Active => {}
-        state => return Err(Rejection::TimelineIs { timeline, state }),
-    }
+    let new = state.timeline_mut(id, timeline)?;
+    new.require(timeline, TimelineState::Active)?;
     let tenant = &state.tenants[&id];
     check_names(tenant, timeline, (&name, of, &keep_as))?;
     let fork = family(tenant, timeline).find(|(_, member)| member.parent == Some(of));

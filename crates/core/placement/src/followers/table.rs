@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use lakebed_types::TimelineId;
 use serde::{Deserialize, Serialize};
 
-use super::{Edit, Follower, FollowerChange, PasswordKey, Stage, copies, is_live};
+use super::{Edit, Follower, FollowerChange, PasswordKey, Stage, copies};
 use crate::entry::LogEntry;
 use crate::operation::{Kind, Operations};
 use crate::replicated::TableChange;
@@ -178,7 +178,7 @@ impl Followers {
                 row.stage = Stage::Deleting;
                 end_epoch(row, &mut self.last_epoch);
             } else if row.broken.is_none()
-                && !(row.is_live(state) && is_live(state, row.branch.tenant, row.written()))
+                && !(row.is_live(state) && state.is_live(row.branch.tenant, row.written()))
             {
                 row.broken = Some("the branch or its new copy was deleted".to_owned());
                 end_epoch(row, &mut self.last_epoch);

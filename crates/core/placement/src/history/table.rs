@@ -163,11 +163,9 @@ impl Events {
     /// The first rows for a state that had no tables.
     pub fn inferred(state: &State) -> Events {
         let mut events = Events::default();
-        for (&tenant, owner) in &state.tenants {
-            for (&id, timeline) in &owner.timelines {
-                if let Some(event) = infer(state, tenant, id, timeline) {
-                    events.0.entry(tenant).or_default().insert(id, vec![event]);
-                }
+        for (tenant, id, timeline) in state.timelines_with_ids() {
+            if let Some(event) = infer(state, tenant, id, timeline) {
+                events.0.entry(tenant).or_default().insert(id, vec![event]);
             }
         }
         events

@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use lakebed_types::{TenantId, TimelineId};
 use serde::{Deserialize, Serialize};
 
-use super::{BranchRows, Policy, Row, timeline_of};
+use super::{BranchRows, Policy, Row};
+use crate::State;
 use crate::endpoint::{Endpoint, EndpointName, MAX_NAME_BYTES, MAX_PER_BRANCH, Mode, Options};
 use crate::state::is_default;
-use crate::{State, TimelineState};
 
 /// Prefixes of the settings that concern one compute only: its log, its reservation and the records of its operations.
 const PRIVATE_SETTINGS: [&str; 5] = [
@@ -48,7 +48,7 @@ pub(super) fn maintain(table: &mut Table, state: &mut State) {
     let (mut names, mut branches) = (Names::new(), BTreeSet::new());
     for (&timeline, rows) in table.iter_mut() {
         for row in rows.values_mut() {
-            let is_live = is_live(state, row.tenant, timeline);
+            let is_live = state.is_live(row.tenant, timeline);
             row.group.take_if(|_| !is_live || row.policy.readers == 0);
             names.extend(row.group.as_ref().map(|group| group.name.clone()));
             if is_live && (row.is_reader || row.policy.readers > 0) {
@@ -66,15 +66,6 @@ pub(super) fn maintain(table: &mut Table, state: &mut State) {
             add_missing(rows, state, branch, &group, &names);
         }
     }
-}
-
-fn is_live(state: &State, tenant: TenantId, timeline: TimelineId) -> bool {
-    state
-        .tenants
-        .get(&tenant)
-        .is_some_and(|it| it.purge_unix_micros.is_none())
-        && timeline_of(state, tenant, timeline)
-            .is_some_and(|it| it.deleted.is_none() && it.state != TimelineState::Deleting)
 }
 
 fn is_taken(state: &State, names: &Names, name: &EndpointName) -> bool {
@@ -136,7 +127,8 @@ fn pass_on_changes(
     names: &mut Names,
 ) -> Option<Group> {
     let (primary, row) = rows.iter_mut().find(|(_, row)| row.policy.readers > 0)?;
-    let mut options = timeline_of(state, tenant, timeline)?
+    let mut options = state
+        .timeline(tenant, timeline)?
         .endpoints
         .get(primary)?
         .options();

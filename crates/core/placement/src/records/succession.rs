@@ -118,10 +118,7 @@ pub(crate) fn set_expiries(state: &mut State, operation: &Operation) {
 }
 
 fn source(state: &State, id: TenantId, timeline: TimelineId) -> Source {
-    let found = state
-        .tenants
-        .get(&id)
-        .and_then(|tenant| tenant.timelines.get(&timeline));
+    let found = state.timeline(id, timeline);
     let Some((found, parent)) = found.and_then(|found| Some((found, found.parent?))) else {
         return Source::Nothing;
     };
@@ -142,12 +139,7 @@ fn source(state: &State, id: TenantId, timeline: TimelineId) -> Source {
 }
 
 fn timelines(state: &State, tenant: TenantId) -> Vec<TimelineId> {
-    state
-        .tenants
-        .get(&tenant)
-        .iter()
-        .flat_map(|found| found.timelines.keys().copied())
-        .collect()
+    state.timelines_of(tenant).map(|(id, _)| *id).collect()
 }
 
 /// Records `to` as the source of the branches whose source is `from`.
@@ -201,15 +193,7 @@ impl State {
     /// The allowed networks and the admin role that a branch or snapshot passes on to new branches.
     pub fn access_rules(&self, tenant: TenantId, timeline: TimelineId) -> Options {
         self.endpoint_donor(tenant, timeline)
-            .and_then(|donor| {
-                Some(
-                    self.tenants
-                        .get(&tenant)?
-                        .timelines
-                        .get(&donor)?
-                        .inherited_options(),
-                )
-            })
+            .and_then(|donor| Some(self.timeline(tenant, donor)?.inherited_options()))
             .unwrap_or_default()
     }
 

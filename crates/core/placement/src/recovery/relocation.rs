@@ -15,7 +15,7 @@ pub fn layer_epoch(tenant: &Tenant) -> Epoch {
 
 /// The epoch that holds a timeline's archived WAL.
 pub fn wal_epoch(state: &State, (tenant, timeline): (TenantId, TimelineId)) -> Option<Epoch> {
-    let found = state.tenants.get(&tenant)?.timelines.get(&timeline)?;
+    let found = state.timeline(tenant, timeline)?;
     Some(Epoch::of(found.safekeepers.generation))
 }
 

@@ -13,12 +13,7 @@ const MAX_CHANGES: usize = 8;
 
 pub(super) fn plan(state: &State, conditions: &Conditions, automatic: bool) -> Vec<Command> {
     let active = || {
-        let all = state.tenants.iter().flat_map(|(tenant, found)| {
-            found
-                .timelines
-                .iter()
-                .map(|(id, timeline)| (*tenant, *id, timeline))
-        });
+        let all = state.timelines_with_ids();
         all.filter(|(_, _, timeline)| timeline.state == TimelineState::Active)
     };
     // Without a quorum a change can neither start nor finish.

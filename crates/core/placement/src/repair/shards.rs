@@ -32,10 +32,7 @@ pub(super) fn plan(
             conditions.of(placed.node).is_up() && !observed.is_attached(id, shard, &placed)
         })
     };
-    let active = state
-        .tenants
-        .iter()
-        .filter(|(_, tenant)| tenant.state == TenantState::Active);
+    let active = state.active_tenants();
     mover.busy = active
         .filter(|(id, tenant)| is_attaching(**id, tenant))
         .map(|(id, _)| *id)

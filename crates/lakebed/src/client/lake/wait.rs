@@ -9,7 +9,7 @@ use lakebed_proto::v1::{self, EndpointState};
 use tonic::Code;
 
 use super::{get, show, view};
-use crate::client::told;
+use crate::client::{safekeepers, told};
 use crate::progress::Progress;
 
 const POLL: Duration = Duration::from_millis(200);
@@ -70,15 +70,7 @@ fn judge(info: &v1::LakeJobInfo, spec: &Spec, status: &Status, goal: &Goal, wait
 
 /// An LSN at or after every acknowledged commit: each is on a quorum, so at least one safekeeper of any quorum has it.
 async fn head(controller: &mut Client, info: &v1::LakeJobInfo) -> anyhow::Result<u64> {
-    let request = v1::GetSafekeepersRequest {
-        tenant: info.tenant_name.clone(),
-        branch: info.branch.clone(),
-    };
-    let all = controller
-        .get_safekeepers(request)
-        .await
-        .map_err(told)?
-        .into_inner();
+    let all = safekeepers::look(controller, &info.tenant_name, &info.branch).await?;
     let members = all.membership.unwrap_or_default().current;
     let is_member = |keeper: &&v1::SafekeeperInfo| {
         !keeper.away

@@ -11,7 +11,7 @@ use tonic::Code;
 use super::{Client, is_finished, json_of, members, numbers, timed_out, unfinished};
 use crate::cli::ClientArgs;
 use crate::client::node::{id, poll};
-use crate::client::{controller, status, told};
+use crate::client::{controller, reply, status, told};
 use crate::output;
 
 /// Moves every branch off a safekeeper, or with `undo` makes it eligible for new branches again.
@@ -146,7 +146,7 @@ impl Evacuation<'_> {
         let info = match branch {
             Some(branch) => match client.get_safekeepers(branch.clone()).await {
                 Err(status) if status.code() == Code::NotFound => return Ok(Observation::Ended(Ok(None))),
-                response => Some(response.map_err(told)?.into_inner()),
+                response => Some(reply(response)?),
             },
             None => {
                 status::read_barrier(client).await?;

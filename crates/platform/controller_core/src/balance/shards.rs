@@ -36,11 +36,7 @@ pub fn plan(loads: &ShardLoads, state: &State, observed: &Observed, conditions: 
     let is_requested = is_rebalancing(state);
     let planner = Planner::new(loads, state, conditions, is_requested, &[]);
     let (mut busy, mut warming) = (BTreeSet::new(), 0);
-    for (&id, tenant) in state
-        .tenants
-        .iter()
-        .filter(|(_, tenant)| tenant.state == TenantState::Active)
-    {
+    for (&id, tenant) in state.active_tenants() {
         for (shard, placed) in tenant.shards_in_force() {
             let is_recent = |known: &Shard| {
                 known.node != placed.node

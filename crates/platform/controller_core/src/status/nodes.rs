@@ -25,10 +25,7 @@ pub fn location(state: &State, node: NodeId) -> v1::NodeLocation {
 pub fn add_missed_creations(state: &State, lines: &mut Vec<String>, labels: &mut StatusLabels) {
     /// Keeps the labels below the limit on metadata.
     const MAX_NODES: usize = 256;
-    let timelines = state
-        .tenants
-        .values()
-        .flat_map(|tenant| tenant.timelines.values());
+    let timelines = state.timelines();
     let nodes: BTreeSet<&NodeId> = timelines
         .filter(|timeline| timeline.state == TimelineState::Active && timeline.deleted.is_none())
         .flat_map(|timeline| timeline.safekeepers.current.difference(&timeline.created_on))
@@ -83,11 +80,7 @@ impl NodeReports {
     pub fn list(&self, state: &State, leads: bool) -> Vec<v1::RegisteredNode> {
         let loads = state.loads();
         let mut leftovers: BTreeMap<NodeId, u64> = BTreeMap::new();
-        for timeline in state
-            .tenants
-            .values()
-            .flat_map(|tenant| tenant.timelines.values())
-        {
+        for timeline in state.timelines() {
             let unneeded = match timeline.state {
                 TimelineState::Deleting => &timeline.keepers() | &timeline.leaving,
                 _ if timeline.may_delete_on_leaving() => timeline.leaving.clone(),
@@ -203,9 +196,7 @@ impl NodeReports {
         let open: Vec<NodeId> = state.nodes.keys().copied().filter(is_open).collect();
         let timelines = || {
             state
-                .tenants
-                .values()
-                .flat_map(|tenant| tenant.timelines.values())
+                .timelines()
                 .filter(|timeline| timeline.state == TimelineState::Active)
         };
         let served = || timelines().filter(|timeline| timeline.safekeepers.members().contains(&id));

@@ -11,6 +11,7 @@ use lakebed_proto::v1;
 use super::hierarchy::{Group, field, number};
 
 /// The counters at one moment.
+#[derive(Default)]
 pub(crate) struct Reading {
     /// Those that the agent may run on.
     processors: u64,
@@ -31,12 +32,9 @@ impl Reading {
     pub fn take(root: &Path) -> Option<Reading> {
         let (memory, status) = (read(root, "proc/meminfo"), read(root, "proc/self/status"));
         let mut reading = Reading {
-            processors: 0,
-            idle_ticks: 0,
-            all_ticks: 0,
-            quotas: Vec::new(),
             memory_bytes: field(&memory, "MemTotal:")? << 10,
             free_bytes: field(&memory, "MemAvailable:")? << 10,
+            ..Reading::default()
         };
         let allowed = status
             .lines()

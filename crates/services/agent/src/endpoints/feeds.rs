@@ -16,9 +16,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use lakebed_control_client::controller::{connect_any, told};
-use lakebed_proto::v1::feed_steps_server::{FeedSteps, FeedStepsServer};
-use lakebed_proto::v1::feed_tasks_server::FeedTasksServer;
+use lakebed_proto::v1::feed_steps_server::FeedSteps;
 use lakebed_proto::v1::feeds_client::FeedsClient;
+use lakebed_proto::v1::follower_finding::Severity;
 use lakebed_proto::v1::follower_tasks_client::FollowerTasksClient;
 use lakebed_proto::v1::{self, FeedStep};
 use tokio::sync::{Notify, watch};
@@ -33,7 +33,7 @@ use crate::lock;
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 const SYNC_TIMEOUT: Duration = Duration::from_secs(3);
 /// For the requests that begin and finish a copy.
-const COPY_TIMEOUT: Duration = Duration::from_secs(60);
+const COPY_TIMEOUT: Duration = Duration::from_secs(120);
 /// After this many copies that have read data and failed, the follower is broken.
 const MAX_FAILED_COPIES: u32 = 3;
 
@@ -51,6 +51,7 @@ struct Running {
 }
 
 /// See the module header.
+#[derive(Default)]
 pub(super) struct Feeds {
     controllers: Vec<String>,
     client: Mutex<Option<Channel>>,
@@ -65,10 +66,7 @@ impl Feeds {
     pub fn new(common: &Common) -> Feeds {
         Feeds {
             controllers: common.controller.split(',').map(str::to_owned).collect(),
-            client: Mutex::default(),
-            running: Mutex::default(),
-            news: Notify::new(),
-            logical: logical::Running::default(),
+            ..Feeds::default()
         }
     }
 
@@ -269,6 +267,22 @@ fn is_replaced(copy: Option<&v1::TimelineRef>, order: &v1::Feed) -> bool {
     order.task() == v1::FeedTask::Copy && copy.zip(ordered).is_some_and(|(own, ordered)| own != ordered)
 }
 
+fn reference(feed: &v1::Feed) -> v1::FeedRef {
+    v1::FeedRef {
+        id: feed.id,
+        epoch: feed.epoch,
+    }
+}
+
+fn finding(severity: Severity, check: &str, message: impl Into<String>, fix: &str) -> v1::FollowerFinding {
+    v1::FollowerFinding {
+        severity: severity.into(),
+        check: check.to_owned(),
+        message: message.into(),
+        fix: fix.to_owned(),
+    }
+}
+
 fn is_logical(feed: &v1::Feed) -> bool {
     feed.options.as_ref().is_some_and(|options| options.logical)
 }
@@ -330,15 +344,7 @@ async fn announce(agent: Arc<Agent>, mut report: watch::Receiver<v1::FeedReport>
     }
 }
 
-pub(super) struct Steps(Arc<Agent>);
-
-pub(super) fn service(agent: Arc<Agent>) -> FeedStepsServer<Steps> {
-    FeedStepsServer::new(Steps(agent))
-}
-
-pub(super) fn tasks_service(agent: Arc<Agent>) -> FeedTasksServer<Steps> {
-    FeedTasksServer::new(Steps(agent))
-}
+pub(super) struct Steps(pub Arc<Agent>);
 
 #[tonic::async_trait]
 impl FeedSteps for Steps {

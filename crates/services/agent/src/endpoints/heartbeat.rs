@@ -146,7 +146,7 @@ impl Agent {
                     "the endpoint was deleted or moved"
                 );
                 match run.process.is_pinned() {
-                    true => drop(agent.detach_run(&slot).await),
+                    true => drop(agent.detach_run(&slot)),
                     false => agent.stop_run(&slot).await,
                 }
             }

@@ -30,14 +30,9 @@ pub(super) async fn connect(
     request: v1::LakeTunnel,
 ) -> Result<Option<Connection>, Status> {
     let run = if request.wake {
-        let touch = |run: Arc<Run>| {
-            run.touch();
-            run
-        };
-        Some(agent.wake(name, touch).await?)
+        Some(agent.wake(name, Run::touched).await?)
     } else {
-        let run = agent.known(name).and_then(|slot| slot.run());
-        run.filter(|run| !run.process.is_stopping())
+        agent.run_of(name).filter(|run| !run.process.is_stopping())
     };
     let Some(run) = run else { return Ok(None) };
     let endpoint = run.endpoint();

@@ -42,8 +42,7 @@ async fn scrape(
     Path(endpoint): Path<String>,
     RawQuery(query): RawQuery,
 ) -> Result<Response, ApiError> {
-    let run = agent.known(&endpoint).and_then(|slot| slot.run());
-    let run = run.ok_or_else(|| {
+    let run = agent.run_of(&endpoint).ok_or_else(|| {
         ApiError::new(
             ErrorCode::NotFound,
             format!("endpoint {endpoint} is not running on this agent"),

@@ -162,7 +162,7 @@ impl PoolSlots for Service {
             .await
             .unwrap_or(Ok(None))?
             .unwrap_or_default();
-        let run = self.0.known(&first.endpoint).and_then(|slot| slot.run());
+        let run = self.0.run_of(&first.endpoint);
         let run = run
             .filter(|run| run.awake.borrow().ticket == first.ticket)
             .ok_or_else(|| Status::unavailable("the compute has stopped"))?;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lakebed_proto::v1;
-use lakebed_proto::v1::reader_probes_server::{ReaderProbes, ReaderProbesServer};
+use lakebed_proto::v1::reader_probes_server::ReaderProbes;
 use lakebed_types::Lsn;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tonic::{Request, Response, Status};
@@ -12,10 +12,6 @@ use super::service::Service;
 use crate::computes::Process;
 
 const TIMEOUT: Duration = Duration::from_secs(3);
-
-pub(super) fn service(service: Service) -> ReaderProbesServer<Service> {
-    ReaderProbesServer::new(service)
-}
 
 #[tonic::async_trait]
 impl ReaderProbes for Service {

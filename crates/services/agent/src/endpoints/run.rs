@@ -111,21 +111,17 @@ impl Run {
         super::limits::enforce(&run).await?;
         run.tend_pooler().await;
         let kept = run.clone();
-        tokio::spawn(run.over.clone().run_until_cancelled_owned(async move {
+        run.spawn(async move {
             loop {
                 kept.read_lag().await;
                 tokio::time::sleep(UPKEEP).await;
                 super::pool::count_others(&kept).await;
                 kept.tend_pooler().await;
             }
-        }));
-        tokio::spawn(
-            run.over
-                .clone()
-                .run_until_cancelled_owned(usage::record(run.clone())),
-        );
+        });
+        run.spawn(usage::record(run.clone()));
         let sampled = run.clone();
-        tokio::spawn(run.over.clone().run_until_cancelled_owned(async move {
+        run.spawn(async move {
             let mut work = None;
             loop {
                 tokio::time::sleep(samples::INTERVAL).await;
@@ -137,13 +133,14 @@ impl Run {
                     work = None;
                 }
             }
-        }));
-        tokio::spawn(
-            run.over
-                .clone()
-                .run_until_cancelled_owned(lake::limit_slots(run.clone())),
-        );
+        });
+        run.spawn(lake::limit_slots(run.clone()));
         Ok(run)
+    }
+
+    /// Runs `work` until the compute is no longer the endpoint's.
+    fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
+        tokio::spawn(self.over.clone().run_until_cancelled_owned(work));
     }
 
     /// Ends the gateways' streams.
@@ -229,6 +226,11 @@ impl Run {
     /// Notes activity that Postgres does not show yet.
     pub fn touch(&self) {
         lock(&self.activity).last = Instant::now();
+    }
+
+    pub fn touched(self: Arc<Self>) -> Arc<Run> {
+        self.touch();
+        self
     }
 
     /// Looks at the compute and records what it shows. An error is itself a reason to stay awake.

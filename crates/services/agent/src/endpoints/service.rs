@@ -15,9 +15,12 @@ use lakebed_proto::v1::compute_restarts_server::ComputeRestartsServer;
 use lakebed_proto::v1::compute_usage_server::ComputeUsageServer;
 use lakebed_proto::v1::control_request::Action;
 use lakebed_proto::v1::endpoint_passwords_server::EndpointPasswordsServer;
+use lakebed_proto::v1::feed_steps_server::FeedStepsServer;
+use lakebed_proto::v1::feed_tasks_server::FeedTasksServer;
 use lakebed_proto::v1::gateway_message::Message;
 use lakebed_proto::v1::pool_logins_server::PoolLoginsServer;
 use lakebed_proto::v1::pool_slots_server::PoolSlotsServer;
+use lakebed_proto::v1::reader_probes_server::ReaderProbesServer;
 use lakebed_proto::v1::setting_checks_server::SettingChecksServer;
 use lakebed_proto::v1::supervisor_server::SupervisorServer;
 use lakebed_proto::v1::upgrade_steps_server::UpgradeStepsServer;
@@ -67,11 +70,11 @@ impl Agent {
             .add_service(ComputeUsageServer::new(Service(self.clone())))
             .add_service(PoolLoginsServer::new(Service(self.clone())))
             .add_service(PoolSlotsServer::new(Service(self.clone())))
-            .add_service(super::readers::service(Service(self.clone())))
+            .add_service(ReaderProbesServer::new(Service(self.clone())))
             .add_service(super::load::service(self.clone()))
             .add_service(super::sessions::service())
-            .add_service(super::feeds::service(self.clone()))
-            .add_service(super::feeds::tasks_service(self.clone()))
+            .add_service(FeedStepsServer::new(super::feeds::Steps(self.clone())))
+            .add_service(FeedTasksServer::new(super::feeds::Steps(self.clone())))
             .add_service(SettingChecksServer::new(Service(self.clone())))
             .add_service(UpgradeStepsServer::new(Upgrades::new(self.clone(), by_hand)))
             .add_service(EndpointPasswordsServer::new(Service(self.clone())));
@@ -150,7 +153,7 @@ impl Agent {
                         blockers.join(", ")
                     ))
                 })?,
-            (EndpointAction::Forget, _) if pinned.is_some() => drop(self.detach_run(&slot).await),
+            (EndpointAction::Forget, _) if pinned.is_some() => drop(self.detach_run(&slot)),
             (EndpointAction::Release, Some(run)) if pinned.is_some() => {
                 return Err(Status::failed_precondition(format!(
                     "a compute or a wal-client runs on branch '{}': stop it first",
@@ -226,7 +229,7 @@ impl v1::agent_server::Agent for Service {
         request: Request<v1::InspectComputeRequest>,
     ) -> Result<Response<v1::ComputeInspection>, Status> {
         let v1::InspectComputeRequest { endpoint, relations } = request.into_inner();
-        let run = self.0.known(&endpoint).and_then(|slot| slot.run());
+        let run = self.0.run_of(&endpoint);
         let run =
             run.ok_or_else(|| Status::failed_precondition(format!("endpoint {endpoint} is not running")))?;
         Ok(Response::new(run.inspect(&relations).await))
@@ -259,13 +262,7 @@ impl v1::agent_server::Agent for Service {
                         "a password needs a SCRAM verifier and a role name of 1 to 63 bytes",
                     ));
                 }
-                let run = self
-                    .0
-                    .wake(&name, |run| {
-                        run.touch();
-                        run
-                    })
-                    .await?;
+                let run = self.0.wake(&name, super::Run::touched).await?;
                 let set = run.set_password(&role, &scram).await;
                 set.map_err(|error| {
                     Status::failed_precondition(format!("cannot set the password: {error:#}"))

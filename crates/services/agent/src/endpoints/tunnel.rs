@@ -104,8 +104,7 @@ async fn accept(socket: &mut Socket, answer: &[u8]) -> bool {
 
 async fn open(agent: &Agent, request: &v1::Tunnel) -> Result<Stream, Status> {
     let stopped = || Status::unavailable("the compute has stopped");
-    let run = agent.known(&request.endpoint).and_then(|slot| slot.run());
-    let run = run.ok_or_else(stopped)?;
+    let run = agent.run_of(&request.endpoint).ok_or_else(stopped)?;
     if run.awake.borrow().ticket != request.ticket {
         return Err(stopped());
     }

@@ -34,7 +34,7 @@ impl ComputeUsage for Service {
         &self,
         request: Request<v1::EndpointRef>,
     ) -> Result<Response<v1::UsageHistory>, Status> {
-        let run = self.0.known(&request.get_ref().name).and_then(|slot| slot.run());
+        let run = self.0.run_of(&request.get_ref().name);
         let samples = run.map(|run| lock(&run.usage).clone()).unwrap_or_default().into();
         Ok(Response::new(v1::UsageHistory { samples }))
     }

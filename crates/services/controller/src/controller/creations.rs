@@ -31,11 +31,7 @@ impl<'a> Creations<'a> {
     /// Whether any has left the queue since the last call. At the first call: whether there is a queue.
     pub fn are_moving(&mut self) -> bool {
         let state = self.controller.raft.state();
-        let timelines = state
-            .tenants
-            .get(&self.tenant)
-            .into_iter()
-            .flat_map(|it| &it.timelines);
+        let timelines = state.timelines_of(self.tenant);
         let now = Vec::from_iter(
             timelines
                 .filter(|(_, it)| it.state == TimelineState::Creating)

@@ -89,7 +89,7 @@ pub(crate) async fn end(controller: &Controller, row: &Follower, id: &str) -> Re
         Views::of(controller),
         AgentCalls::of(controller),
     );
-    match deletion::delete_branch(log, views, calls, &controller.config, request).await {
+    match deletion::delete(log, views, calls, &controller.config, request, false).await {
         Err(status) if status.code() != Code::NotFound => Err(status),
         _ => Ok(()),
     }

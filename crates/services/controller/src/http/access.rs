@@ -12,7 +12,7 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::problem::Problem;
 use super::values::{self, NewName, Page};
-use super::{Answer, Api, guard};
+use super::{Answer, Api, guard, json_of};
 use crate::rfc3339;
 
 const DEFAULT_TTL_SECONDS: u64 = 30 * 86_400;
@@ -101,14 +101,9 @@ impl From<v1::TokenInfo> for Token {
 /// List the tokens that have not expired.
 #[utoipa::path(get, path = "/v1/tokens", tag = "access", responses((status = 200, description = "All of them, on one page", body = Page<Token>)))]
 async fn list_tokens(State(api): State<Api>) -> Answer<Page<Token>> {
-    let tokens = api
-        .client()
-        .await?
-        .list_tokens(v1::ListTokensRequest {})
-        .await?
-        .into_inner()
-        .tokens;
-    Ok(Json(Page::of(tokens, String::new())))
+    let request = v1::ListTokensRequest {};
+    let listed = api.client().await?.list_tokens(request).await?.into_inner();
+    Ok(Json(Page::of(listed.tokens, String::new())))
 }
 
 /// A token to create.
@@ -164,14 +159,8 @@ async fn create_token(
 /// Revoke a token.
 #[utoipa::path(delete, path = "/v1/tokens/{id}", tag = "access", params(("id" = String, Path, min_length = 1, description = "ID of the token.")), responses((status = 200, description = "The token", body = Token)))]
 async fn revoke_token(State(api): State<Api>, Path(id): Path<String>) -> Answer<Token> {
-    Ok(Json(
-        api.client()
-            .await?
-            .revoke_token(v1::RevokeTokenRequest { id })
-            .await?
-            .into_inner()
-            .into(),
-    ))
+    let request = v1::RevokeTokenRequest { id };
+    json_of(api.client().await?.revoke_token(request).await?)
 }
 
 /// How to rotate the signing key.

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use super::problem::Problem;
-use super::{Answer, Api, values};
+use super::{Answer, Api, json_of, values};
 
 super::rules::routes! {
     get_agent: ListAgents,
@@ -137,5 +137,5 @@ async fn undrain_agent(
 
 async fn send(api: &Api, request: v1::DrainAgentRequest) -> Answer<AgentLoad> {
     let mut client = AgentPlacementClient::new(api.channel().await?);
-    Ok(Json(client.drain_agent(request).await?.into_inner().into()))
+    json_of(client.drain_agent(request).await?)
 }

@@ -3,8 +3,8 @@
 use axum::Json;
 use axum::extract::{Path, Query, State};
 use axum::http::{HeaderMap, StatusCode};
-use lakebed_control_client::listing;
 use lakebed_control_client::operations::replace;
+use lakebed_control_client::{listing, lookup};
 use lakebed_proto::v1::branch_lifetimes_client::BranchLifetimesClient;
 use lakebed_proto::v1::branches_client::BranchesClient;
 use lakebed_proto::v1::replace_branch_request::Change;
@@ -16,7 +16,7 @@ use utoipa::{IntoParams, ToSchema};
 use super::operations::{Accepted, Operation, Target, accepted};
 use super::problem::Problem;
 use super::values::{self, BranchPath, Deletion, Listing, NewName, Page, Point, TenantPath, Undelete};
-use super::{Answer, Api};
+use super::{Answer, Api, json_of};
 use crate::wire::fields;
 
 /// A hundred years, which keeps an expiry within RFC 3339.
@@ -198,12 +198,7 @@ async fn create_branch(
 #[utoipa::path(get, path = "/v1/tenants/{tenant}/branches/{branch}", tag = "branches", params(BranchPath), responses((status = 200, description = "The branch", body = Branch)))]
 async fn get_branch(State(api): State<Api>, Path(path): Path<BranchPath>) -> Answer<Branch> {
     let (tenant, branch) = path.names()?;
-    let request = v1::ResolveBranchRequest {
-        tenant,
-        branch,
-        read_only: true,
-    };
-    let resolved = api.client().await?.resolve_branch(request).await?;
+    let resolved = lookup::branch(&mut api.client().await?, &tenant, &branch).await?;
     let mut entry = crate::ancestry::of(resolved);
     let sizes = crate::service::sizes::add_sizes(&api.controller.nodes, entry.branch.as_mut_slice());
     lakebed_transport::on_behalf_of(None, sizes).await;
@@ -337,14 +332,7 @@ async fn undelete_branch(
         branch,
         name: NewName::or_default(body.and_then(|Json(body)| body.name)),
     };
-    Ok(Json(
-        api.client()
-            .await?
-            .undelete_branch(request)
-            .await?
-            .into_inner()
-            .into(),
-    ))
+    json_of(api.client().await?.undelete_branch(request).await?)
 }
 
 /// The target of a restore.
@@ -473,11 +461,8 @@ async fn reset_branch(
 #[utoipa::path(post, path = "/v1/tenants/{tenant}/branches/{branch}/detach", tag = "branches", params(BranchPath), responses((status = 202, description = "Started", body = Operation)))]
 async fn detach_branch(State(api): State<Api>, Path(path): Path<BranchPath>) -> Accepted {
     let (tenant, branch) = path.names()?;
-    let info = api
-        .client()
-        .await?
-        .detach_branch(v1::DetachBranchRequest { tenant, branch })
-        .await?;
+    let request = v1::DetachBranchRequest { tenant, branch };
+    let info = api.client().await?.detach_branch(request).await?;
     let (tenant, timeline) = ids(info.get_ref().timeline.as_ref());
     accepted(&api, Target::Detach { tenant, timeline }).await
 }
@@ -540,14 +525,8 @@ impl From<v1::SafekeepersInfo> for Safekeepers {
 #[utoipa::path(get, path = "/v1/tenants/{tenant}/branches/{branch}/safekeepers", tag = "branches", params(BranchPath), responses((status = 200, description = "Its safekeepers", body = Safekeepers)))]
 async fn get_safekeepers(State(api): State<Api>, Path(path): Path<BranchPath>) -> Answer<Safekeepers> {
     let (tenant, branch) = path.names()?;
-    Ok(Json(
-        api.client()
-            .await?
-            .get_safekeepers(v1::GetSafekeepersRequest { tenant, branch })
-            .await?
-            .into_inner()
-            .into(),
-    ))
+    let request = v1::GetSafekeepersRequest { tenant, branch };
+    json_of(api.client().await?.get_safekeepers(request).await?)
 }
 
 /// The new safekeepers of a branch.
@@ -603,12 +582,5 @@ async fn abort_safekeeper_change(
 ) -> Answer<Safekeepers> {
     let (tenant, branch) = path.names()?;
     let request = v1::AbortSafekeeperChangeRequest { tenant, branch };
-    Ok(Json(
-        api.client()
-            .await?
-            .abort_safekeeper_change(request)
-            .await?
-            .into_inner()
-            .into(),
-    ))
+    json_of(api.client().await?.abort_safekeeper_change(request).await?)
 }

@@ -11,7 +11,7 @@ use utoipa::{IntoParams, ToSchema};
 use super::operations::{Accepted, Operation, Target, accepted};
 use super::problem::Problem;
 use super::values::{self, Page};
-use super::{Answer, Api};
+use super::{Answer, Api, json_of};
 
 super::rules::routes! {
     get_cluster: GetStatus,
@@ -152,10 +152,8 @@ pub(super) fn cluster(status: v1::ControllerStatus) -> Cluster {
 async fn remove_controller(State(api): State<Api>, Path(id): Path<i64>) -> Result<StatusCode, Problem> {
     let node_id =
         u64::try_from(id).map_err(|_| Problem::new(StatusCode::BAD_REQUEST, "an ID is not negative"))?;
-    api.client()
-        .await?
-        .remove_controller(v1::RemoveControllerRequest { node_id })
-        .await?;
+    let request = v1::RemoveControllerRequest { node_id };
+    api.client().await?.remove_controller(request).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -260,30 +258,22 @@ async fn get_node(State(api): State<Api>, Path(NodePath { id }): Path<NodePath>)
 /// Move everything off a node, and place nothing new on it.
 #[utoipa::path(post, path = "/v1/nodes/{id}/drain", tag = "nodes", params(NodePath), responses((status = 202, description = "Started", body = Operation)))]
 async fn drain_node(State(api): State<Api>, Path(NodePath { id }): Path<NodePath>) -> Accepted {
-    api.client()
-        .await?
-        .drain_node(v1::DrainNodeRequest {
-            node_id: id,
-            draining: true,
-        })
-        .await?;
+    let request = v1::DrainNodeRequest {
+        node_id: id,
+        draining: true,
+    };
+    api.client().await?.drain_node(request).await?;
     accepted(&api, Target::Drain { node: id }).await
 }
 
 /// End a drain or a decommissioning, so that the node is used again.
 #[utoipa::path(post, path = "/v1/nodes/{id}/undrain", tag = "nodes", params(NodePath), responses((status = 200, description = "The node", body = Node)))]
 async fn undrain_node(State(api): State<Api>, Path(NodePath { id }): Path<NodePath>) -> Answer<Node> {
-    Ok(Json(
-        api.client()
-            .await?
-            .drain_node(v1::DrainNodeRequest {
-                node_id: id,
-                draining: false,
-            })
-            .await?
-            .into_inner()
-            .into(),
-    ))
+    let request = v1::DrainNodeRequest {
+        node_id: id,
+        draining: false,
+    };
+    json_of(api.client().await?.drain_node(request).await?)
 }
 
 /// How to decommission a node.
@@ -303,10 +293,8 @@ async fn decommission_node(
     body: Option<Json<Decommission>>,
 ) -> Accepted {
     let lost = body.is_some_and(|body| body.lost);
-    api.client()
-        .await?
-        .decommission_node(v1::DecommissionNodeRequest { node_id: id, lost })
-        .await?;
+    let request = v1::DecommissionNodeRequest { node_id: id, lost };
+    api.client().await?.decommission_node(request).await?;
     accepted(&api, Target::Drain { node: id }).await
 }
 
@@ -329,14 +317,9 @@ struct Move {
 /// Show the moves that a rebalance would make.
 #[utoipa::path(get, path = "/v1/rebalance", tag = "nodes", responses((status = 200, description = "The plan", body = Plan)))]
 async fn preview_rebalance(State(api): State<Api>) -> Answer<Plan> {
-    let planned = api
-        .client()
-        .await?
-        .rebalance(v1::RebalanceRequest { dry_run: true })
-        .await?
-        .into_inner()
-        .moves
-        .into_iter();
+    let request = v1::RebalanceRequest { dry_run: true };
+    let plan = api.client().await?.rebalance(request).await?.into_inner();
+    let planned = plan.moves.into_iter();
     Ok(Json(Plan {
         moves: planned
             .map(|it| Move {
@@ -352,9 +335,7 @@ async fn preview_rebalance(State(api): State<Api>) -> Answer<Plan> {
 /// Even out the shards of the pageservers.
 #[utoipa::path(post, path = "/v1/rebalance", tag = "nodes", responses((status = 202, description = "Started", body = Operation)))]
 async fn rebalance(State(api): State<Api>) -> Accepted {
-    api.client()
-        .await?
-        .rebalance(v1::RebalanceRequest { dry_run: false })
-        .await?;
+    let request = v1::RebalanceRequest { dry_run: false };
+    api.client().await?.rebalance(request).await?;
     accepted(&api, Target::Rebalance).await
 }

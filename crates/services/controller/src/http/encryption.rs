@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::problem::Problem;
-use super::values::TenantPath;
+use super::values::{TenantPath, text, word};
 use super::{Answer, Api};
 
 super::rules::routes! {
@@ -38,16 +38,14 @@ pub(super) struct Encryption {
 
 impl From<v1::TenantEncryption> for Encryption {
     fn from(info: v1::TenantEncryption) -> Encryption {
-        let word = |name: &str| name.rsplit('_').next().unwrap_or_default().to_lowercase();
-        let some = |text: String| (!text.is_empty()).then_some(text);
         Encryption {
             phase: word(info.phase().as_str_name()),
             key_state: info.condition.as_ref().map(|now| word(now.state().as_str_name())),
             key: info.key,
             version: info.version,
-            waiting_for: some(info.waiting_for),
+            waiting_for: text(info.waiting_for),
             plaintext_remaining: info.plaintext_remaining,
-            reason: info.condition.and_then(|condition| some(condition.reason)),
+            reason: info.condition.and_then(|condition| text(condition.reason)),
         }
     }
 }

@@ -282,10 +282,8 @@ async fn delete_endpoint(
     State(api): State<Api>,
     Path(path): Path<EndpointPath>,
 ) -> Result<StatusCode, Problem> {
-    api.client()
-        .await?
-        .delete_endpoint(v1::EndpointRef { name: path.endpoint })
-        .await?;
+    let request = v1::EndpointRef { name: path.endpoint };
+    api.client().await?.delete_endpoint(request).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -17,7 +17,7 @@ use utoipa::{IntoParams, ToSchema};
 use self::view::{Follower, FollowerResult};
 use super::problem::Problem;
 use super::values::{self, BranchPath, NewName, Page};
-use super::{Answer, Api};
+use super::{Answer, Api, json_of};
 
 super::rules::routes! {
     list_followers: ListFollowers,
@@ -177,6 +177,11 @@ async fn tasks(api: &Api) -> Result<FollowerTasksClient<Channel>, Problem> {
     Ok(FollowerTasksClient::new(api.channel().await?))
 }
 
+fn reference(path: BranchPath) -> Result<v1::FollowerRef, Problem> {
+    let (tenant, branch) = path.names()?;
+    Ok(v1::FollowerRef { tenant, branch })
+}
+
 /// Errors among the findings are a conflict, unless they were all that was asked for.
 fn result(response: Response<v1::FollowerResponse>, is_check: bool) -> Answer<FollowerResult> {
     let response = response.into_inner();
@@ -251,12 +256,8 @@ async fn create_follower(State(api): State<Api>, Json(new): Json<NewFollower>) -
 /// Show a follower's phase, lag and problems.
 #[utoipa::path(get, path = "/v1/tenants/{tenant}/branches/{branch}/follower", tag = "followers", params(BranchPath), responses((status = 200, description = "The follower", body = Follower)))]
 async fn get_follower(State(api): State<Api>, Path(path): Path<BranchPath>) -> Answer<Follower> {
-    let (tenant, branch) = path.names()?;
-    let found = client(&api)
-        .await?
-        .get_follower(v1::FollowerRef { tenant, branch })
-        .await?;
-    Ok(Json(found.into_inner().into()))
+    let follower = reference(path)?;
+    json_of(client(&api).await?.get_follower(follower).await?)
 }
 
 /// Change a follower's source or schedule, and restart its feed.
@@ -306,40 +307,22 @@ async fn delete_follower(
 /// Take a new copy of the source. It has the branch's name once `copies` has risen.
 #[utoipa::path(post, path = "/v1/tenants/{tenant}/branches/{branch}/follower/refresh", tag = "followers", params(BranchPath), responses((status = 200, description = "The follower, and what the checks found", body = FollowerResult)))]
 async fn refresh_follower(State(api): State<Api>, Path(path): Path<BranchPath>) -> Answer<FollowerResult> {
-    let (tenant, branch) = path.names()?;
-    result(
-        client(&api)
-            .await?
-            .refresh_follower(v1::FollowerRef { tenant, branch })
-            .await?,
-        false,
-    )
+    let follower = reference(path)?;
+    result(client(&api).await?.refresh_follower(follower).await?, false)
 }
 
 /// Remove a logical follower's publications and slots from the source, until its next refresh.
 #[utoipa::path(post, path = "/v1/tenants/{tenant}/branches/{branch}/follower/pause", tag = "followers", params(BranchPath), responses((status = 200, description = "The follower", body = FollowerResult)))]
 async fn pause_follower(State(api): State<Api>, Path(path): Path<BranchPath>) -> Answer<FollowerResult> {
-    let (tenant, branch) = path.names()?;
-    result(
-        tasks(&api)
-            .await?
-            .pause_follower(v1::FollowerRef { tenant, branch })
-            .await?,
-        false,
-    )
+    let follower = reference(path)?;
+    result(tasks(&api).await?.pause_follower(follower).await?, false)
 }
 
 /// Start Postgres on a temporary child branch, to show that the copy works.
 #[utoipa::path(post, path = "/v1/tenants/{tenant}/branches/{branch}/follower/try", tag = "followers", params(BranchPath), responses((status = 200, description = "The follower", body = FollowerResult)))]
 async fn try_follower(State(api): State<Api>, Path(path): Path<BranchPath>) -> Answer<FollowerResult> {
-    let (tenant, branch) = path.names()?;
-    result(
-        tasks(&api)
-            .await?
-            .try_follower(v1::FollowerRef { tenant, branch })
-            .await?,
-        false,
-    )
+    let follower = reference(path)?;
+    result(tasks(&api).await?.try_follower(follower).await?, false)
 }
 
 /// Make a follower the primary.

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
+use lakebed_control_client::lookup;
 use lakebed_proto::v1::agent_client::AgentClient;
 use lakebed_proto::v1::pageserver_client::PageserverClient;
 use lakebed_proto::v1::{self, EndpointState};
@@ -34,12 +35,8 @@ pub(super) struct Inspected {
 impl Api {
     pub(super) async fn branch(&self, path: BranchPath) -> Result<v1::BranchInfo, Problem> {
         let (tenant, branch) = path.names()?;
-        let request = v1::ResolveBranchRequest {
-            tenant,
-            branch,
-            read_only: true,
-        };
-        Ok(self.client().await?.resolve_branch(request).await?.into_inner())
+        let found = lookup::branch(&mut self.client().await?, &tenant, &branch).await?;
+        Ok(found.into_inner())
     }
 
     pub(super) async fn endpoint(&self, name: String) -> Result<v1::EndpointInfo, Problem> {

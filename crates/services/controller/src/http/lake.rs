@@ -217,7 +217,6 @@ impl From<v1::LakeWorkerInfo> for LakeWorker {
 /// List lake workers by name.
 #[utoipa::path(get, path = "/v1/lake/workers", tag = "lake", responses((status = 200, description = "All of them", body = Page<LakeWorker>)))]
 async fn list_lake_workers(State(api): State<Api>) -> Answer<Page<LakeWorker>> {
-    let request = v1::GetControllerStatusRequest::default();
-    let status = api.client().await?.get_status(request).await?.into_inner();
+    let status = super::cluster::status(&api).await?;
     Ok(Json(Page::of(status.lake_workers, String::new())))
 }

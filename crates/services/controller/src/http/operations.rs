@@ -10,7 +10,7 @@ use axum::extract::{Path, State};
 use axum::http::{HeaderName, StatusCode, header};
 use axum::{Extension, Json};
 use futures::future::join_all;
-use lakebed_control_client::{listing, operations};
+use lakebed_control_client::{listing, lookup, operations};
 use lakebed_proto::access::Subject;
 use lakebed_proto::reason::{LabelledStatus, Reason, Topic};
 use lakebed_proto::v1::{self, EncryptionPhase};
@@ -312,32 +312,7 @@ async fn leader_status(api: &Api) -> Result<LabelledStatus, Problem> {
 }
 
 async fn observe(api: &Api, labelled: &LabelledStatus, target: &Target) -> Result<Operation, Problem> {
-    let (client, status) = (api.client().await?, &labelled.status);
-    let tenant_info = |tenant: &String| {
-        let (mut client, request) = (
-            client.clone(),
-            v1::GetTenantRequest {
-                tenant: tenant.clone(),
-            },
-        );
-        async move { client.get_tenant(request).await.map(tonic::Response::into_inner) }
-    };
-    let branch_info = |tenant: &String, timeline: &String| {
-        let (mut client, request) = (
-            client.clone(),
-            v1::ResolveBranchRequest {
-                tenant: tenant.clone(),
-                branch: timeline.clone(),
-                read_only: true,
-            },
-        );
-        async move {
-            client
-                .resolve_branch(request)
-                .await
-                .map(tonic::Response::into_inner)
-        }
-    };
+    let (mut client, status) = (api.client().await?, &labelled.status);
     let on_pageservers = |tenant: &str, timeline: &str| {
         let steps = || {
             status
@@ -353,7 +328,7 @@ async fn observe(api: &Api, labelled: &LabelledStatus, target: &Target) -> Resul
     };
     let (title, state, remaining, topic) = match target {
         Target::Split { tenant, shards } => {
-            let info = tenant_info(tenant).await?;
+            let info = lookup::tenant(&mut client, tenant).await?.into_inner();
             (
                 format!("Split {} into {shards} shards", info.name),
                 state(
@@ -365,7 +340,7 @@ async fn observe(api: &Api, labelled: &LabelledStatus, target: &Target) -> Resul
             )
         }
         Target::Move { tenant, shard, node } => {
-            let info = tenant_info(tenant).await?;
+            let info = lookup::tenant(&mut client, tenant).await?.into_inner();
             let placed = info
                 .shards
                 .get(*shard as usize)
@@ -378,7 +353,7 @@ async fn observe(api: &Api, labelled: &LabelledStatus, target: &Target) -> Resul
             )
         }
         Target::Detach { tenant, timeline } => {
-            let info = branch_info(tenant, timeline).await?;
+            let info = lookup::branch(&mut client, tenant, timeline).await?.into_inner();
             (
                 format!("Detach {}/{} from its parent", info.tenant_name, info.name),
                 state(info.detaching, info.parent.is_empty()),
@@ -393,9 +368,12 @@ async fn observe(api: &Api, labelled: &LabelledStatus, target: &Target) -> Resul
         } => {
             let request = v1::GetSafekeepersRequest {
                 tenant: tenant.clone(),
-                branch: branch_info(tenant, timeline).await?.name,
+                branch: lookup::branch(&mut client, tenant, timeline)
+                    .await?
+                    .into_inner()
+                    .name,
             };
-            let info = client.clone().get_safekeepers(request).await?.into_inner();
+            let info = client.get_safekeepers(request).await?.into_inner();
             let is_goal = |set: &[u64]| set.iter().copied().collect::<BTreeSet<_>>() == *nodes;
             let members = info.membership.unwrap_or_default();
             let is_next =
@@ -426,7 +404,7 @@ async fn observe(api: &Api, labelled: &LabelledStatus, target: &Target) -> Resul
             )
         }
         Target::Encrypt { tenant } => {
-            let info = tenant_info(tenant).await?;
+            let info = lookup::tenant(&mut client, tenant).await?.into_inner();
             let phase = info.encryption.as_ref().map(v1::TenantEncryption::phase);
             let plaintext = info
                 .encryption
@@ -480,7 +458,6 @@ async fn observe(api: &Api, labelled: &LabelledStatus, target: &Target) -> Resul
         },
         Target::Rebalance => {
             let plan = client
-                .clone()
                 .rebalance(v1::RebalanceRequest { dry_run: true })
                 .await?
                 .into_inner();

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::endpoints::EndpointPath;
-use super::{Answer, Api, values};
+use super::{Answer, Api, json_of, values};
 
 super::rules::routes! {
     list_platforms: ListPlatforms,
@@ -152,7 +152,7 @@ async fn adopt_platform(
     (request.endpoint, request.to_agent) = (endpoint, body.to_agent.unwrap_or_default());
     (request.check, request.no_rebuild) = (body.check, body.no_rebuild);
     let mut client = PlatformsClient::new(api.channel().await?);
-    Ok(Json(client.adopt_platform(request).await?.into_inner().into()))
+    json_of(client.adopt_platform(request).await?)
 }
 
 /// Show an endpoint's last adoption of a platform.
@@ -164,7 +164,5 @@ async fn get_platform_adoption(
     let mut request = v1::PlatformAdoptionRef::default();
     request.endpoint = endpoint;
     let mut client = PlatformsClient::new(api.channel().await?);
-    Ok(Json(
-        client.get_platform_adoption(request).await?.into_inner().into(),
-    ))
+    json_of(client.get_platform_adoption(request).await?)
 }

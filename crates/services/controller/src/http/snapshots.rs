@@ -12,7 +12,7 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::problem::Problem;
 use super::values::{self, BranchPath, Deletion, NewName, Page, TenantPath};
-use super::{Answer, Api, Branch};
+use super::{Answer, Api, Branch, json_of};
 
 super::rules::routes! {
     list_snapshots: ListSnapshots,
@@ -208,17 +208,11 @@ pub struct SnapshotSchedule {
 }
 
 impl From<v1::SnapshotSchedule> for SnapshotSchedule {
-    fn from(
-        v1::SnapshotSchedule {
-            daily,
-            weekly,
-            monthly,
-        }: v1::SnapshotSchedule,
-    ) -> SnapshotSchedule {
+    fn from(kept: v1::SnapshotSchedule) -> SnapshotSchedule {
         SnapshotSchedule {
-            daily,
-            weekly,
-            monthly,
+            daily: kept.daily,
+            weekly: kept.weekly,
+            monthly: kept.monthly,
         }
     }
 }
@@ -232,9 +226,7 @@ async fn get_snapshot_schedule(
     let (tenant, branch) = path.names()?;
     let request = v1::GetSnapshotScheduleRequest { tenant, branch };
     let mut client = BranchesClient::new(api.channel().await?);
-    Ok(Json(
-        client.get_snapshot_schedule(request).await?.into_inner().into(),
-    ))
+    json_of(client.get_snapshot_schedule(request).await?)
 }
 
 /// Replace a branch's snapshot schedule.
@@ -253,7 +245,5 @@ async fn set_snapshot_schedule(
         monthly: Some(new.monthly),
     };
     let mut client = BranchesClient::new(api.channel().await?);
-    Ok(Json(
-        client.set_snapshot_schedule(request).await?.into_inner().into(),
-    ))
+    json_of(client.set_snapshot_schedule(request).await?)
 }

@@ -6,7 +6,7 @@ use axum::Json;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use lakebed_control_client::bootstrap::{self, BootstrapError};
-use lakebed_control_client::tenant;
+use lakebed_control_client::{lookup, tenant};
 use lakebed_fs::owner::owner_of;
 use lakebed_pghost::initdb::Initial;
 use lakebed_pghost::installed;
@@ -21,7 +21,7 @@ use super::encryption::Encryption;
 use super::operations::{Accepted, Operation, Target, accepted};
 use super::problem::{Problem, internal};
 use super::values::{self, Deletion, Listing, NewName, Page, TenantPath, Undelete};
-use super::{Answer, Api, MAX_CREATIONS};
+use super::{Answer, Api, MAX_CREATIONS, json_of};
 use crate::wire::fields;
 use crate::{random, wire};
 
@@ -240,17 +240,9 @@ async fn create_tenant(
         .map(PgVersion::try_from)
         .transpose()
         .map_err(|error| Problem::invalid(error.to_string()))?;
-    let (mut client, request) = (
-        api.client().await?,
-        v1::GetTenantRequest {
-            tenant: tenant.name.clone(),
-        },
-    );
-    match client
-        .get_tenant(request.clone())
-        .await
-        .map(tonic::Response::into_inner)
-    {
+    let (mut client, name) = (api.client().await?, tenant.name.clone());
+    let found = lookup::tenant(&mut client, &name).await;
+    match found.map(tonic::Response::into_inner) {
         Ok(found) if found.state() == v1::TenantState::Active => {
             let differs = tenant.shards != 0 && tenant.shards as usize != found.shards.len()
                 || new.postgres_version.is_some_and(|major| {
@@ -290,10 +282,7 @@ async fn create_tenant(
     } else {
         StatusCode::CREATED
     };
-    Ok((
-        status,
-        Json(client.get_tenant(request).await?.into_inner().into()),
-    ))
+    Ok((status, json_of(lookup::tenant(&mut client, &name).await?)?))
 }
 
 /// Whether an existing tenant lacks the first branch that a request names, or has it on another number of safekeepers.
@@ -301,12 +290,7 @@ async fn has_other_branch(api: &Api, tenant: &bootstrap::NewTenant) -> Result<bo
     if tenant.branch.is_empty() && tenant.safekeepers == 0 {
         return Ok(false);
     }
-    let request = v1::ResolveBranchRequest {
-        tenant: tenant.name.clone(),
-        branch: tenant.branch.clone(),
-        read_only: true,
-    };
-    match api.client().await?.resolve_branch(request).await {
+    match lookup::branch(&mut api.client().await?, &tenant.name, &tenant.branch).await {
         Ok(branch) => Ok(![
             0,
             branch.into_inner().membership.unwrap_or_default().current.len(),
@@ -355,9 +339,7 @@ async fn initialize(
 #[utoipa::path(get, path = "/v1/tenants/{tenant}", tag = "tenants", params(TenantPath), responses((status = 200, description = "The tenant", body = Tenant)))]
 async fn get_tenant(State(api): State<Api>, Path(path): Path<TenantPath>) -> Answer<Tenant> {
     let request = v1::GetTenantRequest { tenant: path.name()? };
-    Ok(Json(
-        api.client().await?.get_tenant(request).await?.into_inner().into(),
-    ))
+    json_of(api.client().await?.get_tenant(request).await?)
 }
 
 /// Settings to change. Those that are left out stay.
@@ -433,14 +415,7 @@ async fn undelete_tenant(
         tenant: path.name()?,
         name: NewName::or_default(body.and_then(|Json(body)| body.name)),
     };
-    Ok(Json(
-        api.client()
-            .await?
-            .undelete_tenant(request)
-            .await?
-            .into_inner()
-            .into(),
-    ))
+    json_of(api.client().await?.undelete_tenant(request).await?)
 }
 
 /// The goal of a split.
@@ -480,14 +455,12 @@ async fn split_tenant(
 /// Abort a split that has not taken effect.
 #[utoipa::path(post, path = "/v1/tenants/{tenant}/split/abort", tag = "tenants", params(TenantPath), responses((status = 200, description = "The tenant", body = Tenant)))]
 async fn abort_split(State(api): State<Api>, Path(path): Path<TenantPath>) -> Answer<Tenant> {
-    Ok(Json(
+    json_of(
         api.client()
             .await?
             .abort_split(v1::AbortSplitRequest { tenant: path.name()? })
-            .await?
-            .into_inner()
-            .into(),
-    ))
+            .await?,
+    )
 }
 
 #[derive(Deserialize, IntoParams)]

@@ -11,7 +11,7 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::problem::Problem;
 use super::values::{self, BranchPath, NewName};
-use super::{Answer, Api, Branch};
+use super::{Answer, Api, Branch, json_of};
 
 super::rules::routes! {
     upgrade_branch: UpgradeBranch,
@@ -159,24 +159,12 @@ async fn upgrade_branch(
 #[utoipa::path(get, path = "/v1/tenants/{tenant}/upgrades/{id}", tag = "branches", params(UpgradePath), responses((status = 200, description = "The upgrade", body = Upgrade)))]
 async fn get_upgrade(State(api): State<Api>, Path(path): Path<UpgradePath>) -> Answer<Upgrade> {
     let mut client = BranchUpgradesClient::new(api.channel().await?);
-    Ok(Json(
-        client
-            .get_branch_upgrade(path.request()?)
-            .await?
-            .into_inner()
-            .into(),
-    ))
+    json_of(client.get_branch_upgrade(path.request()?).await?)
 }
 
 /// Abort an upgrade, unless its new branch is complete. Poll it for the outcome.
 #[utoipa::path(post, path = "/v1/tenants/{tenant}/upgrades/{id}/abort", tag = "branches", params(UpgradePath), responses((status = 200, description = "The upgrade", body = Upgrade)))]
 async fn abort_upgrade(State(api): State<Api>, Path(path): Path<UpgradePath>) -> Answer<Upgrade> {
     let mut client = BranchUpgradesClient::new(api.channel().await?);
-    Ok(Json(
-        client
-            .abort_branch_upgrade(path.request()?)
-            .await?
-            .into_inner()
-            .into(),
-    ))
+    json_of(client.abort_branch_upgrade(path.request()?).await?)
 }

@@ -117,10 +117,7 @@ async fn rewind(controller: &Controller, row: &Follower, fork: Lsn) -> Result<Go
     let head = head.map_err(|status| Status::unavailable(status.message()))?.lsn;
     let new = replacement(controller, branch, (branch.timeline, At::Lsn(fork)), "").await?;
     let state = controller.raft.state();
-    let parent = state
-        .tenants
-        .get(&branch.tenant)
-        .and_then(|tenant| tenant.timelines.get(&new.parent));
+    let parent = state.timeline(branch.tenant, new.parent);
     // A demoted branch gets a new timeline even if its source has all its WAL.
     let is_just_demoted = row.demoted_lsn.is_valid() && row.rewinds == 0;
     if parent.is_none_or(|parent| parent.is_retained()) {

@@ -10,11 +10,9 @@ use lakebed_placement::replicated::TableChange;
 use lakebed_proto::v1;
 use lakebed_proto::v1::compute_limits_client::ComputeLimitsClient;
 use lakebed_types::TenantId;
-use tonic::Code;
 
 use crate::controller::Controller;
 use crate::followers::decide;
-use crate::nodes::NodeError;
 use crate::service::{AgentCalls, Log};
 
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -91,10 +89,8 @@ async fn ask(
                 doubts.retain(|doubt| doubt.is_confirmed_by(&response));
                 uses = response.uses;
             }
-            // The heartbeats of an earlier release must suffice. With credentials, it refuses an RPC that it does not know.
-            Err(NodeError::Answered { status, .. })
-                if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied)
-                    && occasion == Occasion::Periodic => {}
+            // The heartbeats of an earlier release must suffice.
+            Err(error) if error.is_unknown_call() && occasion == Occasion::Periodic => {}
             Err(_) => doubts.clear(),
         }
     }

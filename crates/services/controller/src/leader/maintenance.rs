@@ -49,10 +49,7 @@ fn claim(controller: &Controller, timeline: TimelineId) -> Option<CancellationTo
 
 fn find(state: &State, (tenant, timeline): Name) -> Option<&Timeline> {
     state
-        .tenants
-        .get(&tenant)?
-        .timelines
-        .get(&timeline)
+        .timeline(tenant, timeline)
         .filter(|found| found.state == TimelineState::Active)
 }
 
@@ -62,17 +59,12 @@ pub(super) async fn run(controller: Arc<Controller>) {
         applied.mark_unchanged();
         let changing: Vec<(Name, bool)> = {
             let state = controller.raft.state();
-            let all = state.tenants.iter().flat_map(|(id, tenant)| {
-                tenant
-                    .timelines
-                    .iter()
-                    .map(|(timeline, found)| ((*id, *timeline), found))
-            });
+            let all = state.timelines_with_ids();
             let changing =
-                all.filter(|(_, found)| found.state == TimelineState::Active && found.is_changing());
+                all.filter(|(_, _, found)| found.state == TimelineState::Active && found.is_changing());
             let is_there = |node| !controller.condition(node).is_down();
             changing
-                .map(|(name, found)| (name, found.safekeepers.is_quorum(is_there)))
+                .map(|(tenant, id, found)| ((tenant, id), found.safekeepers.is_quorum(is_there)))
                 .collect()
         };
         for &(name, has_quorum) in &changing {

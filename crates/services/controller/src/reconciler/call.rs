@@ -175,13 +175,9 @@ pub(super) async fn execute(
                 generation: shard.generation.0,
                 timelines: timelines.iter().map(spec).collect(),
             };
-            let answer = nodes
-                .call(address, PAGESERVER_PATIENCE, async |channel| {
-                    PageserverClient::new(channel)
-                        .attach_shard(fence::request(request, token))
-                        .await
-                })
-                .await?;
+            let request = fence::request(request, token);
+            let send = async |channel| PageserverClient::new(channel).attach_shard(request).await;
+            let answer = nodes.call(address, PAGESERVER_PATIENCE, send).await?;
             let left = |spec: &&TimelineSpec| answer.not_opened.iter().any(|id| **id == spec.timeline.0);
             not_opened = timelines.iter().filter(left).map(|spec| spec.timeline).collect();
         }
@@ -191,13 +187,9 @@ pub(super) async fn execute(
                 generation: shard.generation.0,
                 timeline: Some(spec(timeline)),
             };
-            nodes
-                .call(address, PAGESERVER_PATIENCE, async |channel| {
-                    PageserverClient::new(channel)
-                        .create_timeline(fence::request(request, token))
-                        .await
-                })
-                .await?;
+            let request = fence::request(request, token);
+            let send = async |channel| PageserverClient::new(channel).create_timeline(request).await;
+            nodes.call(address, PAGESERVER_PATIENCE, send).await?;
         }
         Action::DeleteOnShard { shard, timeline } => {
             purge(controller, call, *shard, *timeline, token).await?
@@ -208,11 +200,8 @@ pub(super) async fn execute(
                 generation: shard.generation.0,
                 timeline: timeline.0.to_vec().into(),
             };
-            let answer = nodes
-                .call(address, PAGESERVER_PATIENCE, async |channel| {
-                    PageserverClient::new(channel).detach_timeline(request).await
-                })
-                .await?;
+            let send = async |channel| PageserverClient::new(channel).detach_timeline(request).await;
+            let answer = nodes.call(address, PAGESERVER_PATIENCE, send).await?;
             if !answer.detached {
                 return Err(CallError::UnderWay(Progress {
                     done: answer.pages_done,
@@ -232,11 +221,8 @@ pub(super) async fn execute(
                 from: Some(convert::shard_ref(tenant, *from)),
                 timelines: timelines.iter().map(|id| id.0.to_vec().into()).collect(),
             };
-            let answer = nodes
-                .call(address, PAGESERVER_PATIENCE, async |channel| {
-                    PageserverClient::new(channel).fill_shard(request).await
-                })
-                .await?;
+            let send = async |channel| PageserverClient::new(channel).fill_shard(request).await;
+            let answer = nodes.call(address, PAGESERVER_PATIENCE, send).await?;
             if !answer.filled {
                 return Err(CallError::UnderWay(Progress {
                     done: answer.layers_done,
@@ -250,11 +236,8 @@ pub(super) async fn execute(
                 shard: shard_ref(tenant, *shard),
                 generation: shard.generation.0,
             };
-            nodes
-                .call(address, PAGESERVER_PATIENCE, async |channel| {
-                    PageserverClient::new(channel).retire_shard(request).await
-                })
-                .await?;
+            let send = async |channel| PageserverClient::new(channel).retire_shard(request).await;
+            nodes.call(address, PAGESERVER_PATIENCE, send).await?;
         }
         Action::TakeOverShard { shard, from } => {
             let request = v1::TakeOverShardRequest {
@@ -262,22 +245,16 @@ pub(super) async fn execute(
                 generation: shard.generation.0,
                 from: Some(convert::shard_ref(tenant, *from)),
             };
-            nodes
-                .call(address, PAGESERVER_PATIENCE, async |channel| {
-                    PageserverClient::new(channel).take_over_shard(request).await
-                })
-                .await?;
+            let send = async |channel| PageserverClient::new(channel).take_over_shard(request).await;
+            nodes.call(address, PAGESERVER_PATIENCE, send).await?;
         }
         Action::DropShard { shard } => {
             let request = v1::DropShardRequest {
                 shard: shard_ref(tenant, *shard),
                 generation: shard.generation.0,
             };
-            nodes
-                .call(address, PAGESERVER_PATIENCE, async |channel| {
-                    PageserverClient::new(channel).drop_shard(request).await
-                })
-                .await?;
+            let send = async |channel| PageserverClient::new(channel).drop_shard(request).await;
+            nodes.call(address, PAGESERVER_PATIENCE, send).await?;
         }
         Action::CreateOnSafekeeper {
             timeline,
@@ -297,13 +274,9 @@ pub(super) async fn execute(
                 history,
                 learner: *learner,
             };
-            nodes
-                .call(address, SAFEKEEPER_PATIENCE, async |channel| {
-                    SafekeeperClient::new(channel)
-                        .create_timeline(fence::request(request, token))
-                        .await
-                })
-                .await?;
+            let request = fence::request(request, token);
+            let send = async |channel| SafekeeperClient::new(channel).create_timeline(request).await;
+            nodes.call(address, SAFEKEEPER_PATIENCE, send).await?;
         }
         Action::TellSafekeeper {
             timeline,
@@ -313,27 +286,18 @@ pub(super) async fn execute(
                 timeline: Some(convert::timeline_ref(tenant, *timeline)),
                 membership: Some(wire::membership_to_wire(safekeepers)),
             };
-            nodes
-                .call(address, SAFEKEEPER_PATIENCE, async |channel| {
-                    SafekeeperClient::new(channel).change_membership(request).await
-                })
-                .await?;
+            let send = async |channel| SafekeeperClient::new(channel).change_membership(request).await;
+            nodes.call(address, SAFEKEEPER_PATIENCE, send).await?;
         }
         Action::DeleteOnSafekeeper { timeline } => {
             let request = deletion(*timeline);
-            nodes
-                .call(address, SAFEKEEPER_PATIENCE, async |channel| {
-                    SafekeeperClient::new(channel).give_up_timeline(request).await
-                })
-                .await?;
+            let send = async |channel| SafekeeperClient::new(channel).give_up_timeline(request).await;
+            nodes.call(address, SAFEKEEPER_PATIENCE, send).await?;
         }
         Action::LeaveSafekeeper { timeline } => {
             let request = deletion(*timeline);
-            nodes
-                .call(address, SAFEKEEPER_PATIENCE, async |channel| {
-                    SafekeeperClient::new(channel).delete_timeline(request).await
-                })
-                .await?;
+            let send = async |channel| SafekeeperClient::new(channel).delete_timeline(request).await;
+            nodes.call(address, SAFEKEEPER_PATIENCE, send).await?;
         }
     }
     Ok(not_opened)

@@ -21,11 +21,7 @@ const POLL: Duration = Duration::from_millis(200);
 pub(super) async fn wait(controller: &Controller, tenant: TenantId, only: Option<TimelineId>) {
     let written: Vec<(TimelineId, Vec<String>)> = {
         let state = controller.raft.state();
-        let timelines = state
-            .tenants
-            .get(&tenant)
-            .into_iter()
-            .flat_map(|found| &found.timelines);
+        let timelines = state.timelines_of(tenant);
         let is_written = |id: TimelineId| {
             only.is_none_or(|only| only == id) && controller.core().writers.was_seen(id, RECENTLY)
         };

@@ -10,7 +10,7 @@ use tonic::Status;
 
 use super::branches::expires;
 use super::replacements::KeepFor;
-use super::restore::{branch_in_turn, keep_as, replaced};
+use super::restore::{branch_in_turn, keep_as, replace};
 use super::{Answer, BranchPoints, Log, Result, Views, random_id};
 use crate::branch_point::At;
 use crate::controller::Controller;
@@ -111,11 +111,7 @@ pub async fn switch_branch(
         }
         operations::new(branch, kind, tag.clone())
     };
-    replaced(
-        controller,
-        operations::run(controller, &tenant, tag.as_ref(), keep_for.in_plan(plan)).await?,
-    )
-    .await
+    replace(controller, &tenant, tag.as_ref(), keep_for.in_plan(plan)).await
 }
 
 /// An active branch, by name or timeline ID.

@@ -41,10 +41,7 @@ impl<'a> BranchPoints<'a> {
         }
         let point = self.find_in_copy(lineage, id, timeline, at).await?;
         let state = self.0.raft.state();
-        let parent = state
-            .tenants
-            .get(&id)
-            .and_then(|tenant| tenant.timelines.get(&point.parent));
+        let parent = state.timeline(id, point.parent);
         match parent.map(|parent| parent.consistent_lsn) {
             Some(consistent) if point.lsn < consistent => Err(wire::rejected(&Rejection::NotConsistent {
                 lsn: point.lsn,
@@ -117,10 +114,7 @@ impl<'a> BranchPoints<'a> {
         let there = |node| self.0.is_up(node);
         Log::of(self.0)
             .look(|state| {
-                let found = state
-                    .tenants
-                    .get(&tenant)
-                    .and_then(|tenant| tenant.timelines.get(&parent));
+                let found = state.timeline(tenant, parent);
                 let found = found.ok_or_else(|| wire::rejected(&Rejection::NoTimeline(parent)))?;
                 choose::branch_safekeepers(state, found, there).map_err(wire::cannot_place)
             })

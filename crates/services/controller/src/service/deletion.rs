@@ -2,7 +2,7 @@
 
 use lakebed_placement::ancestry::AncestryChange;
 use lakebed_placement::replicated::TableChange;
-use lakebed_placement::{Change, Command, Rejection, State, TenantState};
+use lakebed_placement::{Change, Command, Name, Rejection, State, TenantState};
 use lakebed_proto::v1;
 use lakebed_types::TimelineId;
 use tonic::{Code, Status};
@@ -35,33 +35,26 @@ pub async fn delete_tenant(
             (live, _) => live?,
         };
         let until = purge_time(config, state, request.purge).filter(|_| found.state == TenantState::Active);
-        Ok(match (found.purge_unix_micros, until) {
+        let (change, until) = match (found.purge_unix_micros, until) {
             (Some(purge_unix_micros), _) if request.purge => (
-                tenant,
-                Some(
-                    Change::Purge {
-                        tenant,
-                        timeline: None,
-                        purge_unix_micros,
-                    }
-                    .into(),
-                ),
+                Change::Purge {
+                    tenant,
+                    timeline: None,
+                    purge_unix_micros,
+                },
                 None,
             ),
-            (Some(until), _) => (tenant, None, Some(until)),
+            (Some(until), _) => return Ok((tenant, None, Some(until))),
             (None, Some(purge_unix_micros)) => (
-                tenant,
-                Some(
-                    Change::SoftDeleteTenant {
-                        tenant,
-                        purge_unix_micros,
-                    }
-                    .into(),
-                ),
+                Change::SoftDeleteTenant {
+                    tenant,
+                    purge_unix_micros,
+                },
                 until,
             ),
-            (None, None) => (tenant, Some(Command::DeleteTenant { tenant }), None),
-        })
+            (None, None) => return Ok((tenant, Some(Command::DeleteTenant { tenant }), None)),
+        };
+        Ok((tenant, Some(change.into()), until))
     });
     let (tenant, command, until) = decided.await?;
     if let Some(command) = command {
@@ -74,16 +67,6 @@ pub async fn delete_tenant(
         purge_unix_micros: until.unwrap_or(0),
         tenant: tenant.0.to_vec().into(),
     })
-}
-
-pub async fn delete_branch(
-    log: Log<'_>,
-    views: Views<'_>,
-    calls: AgentCalls<'_>,
-    config: &ControllerConfig,
-    request: v1::DeleteBranchRequest,
-) -> Result<v1::DeleteBranchResponse> {
-    delete(log, views, calls, config, request, false).await
 }
 
 /// Deletes or purges a branch. With `keep_children`, it may have children and snapshots.
@@ -177,14 +160,7 @@ pub async fn undelete_tenant(
         let (id, tenant) = state
             .find_deleted_tenant(&request.tenant)
             .ok_or_else(|| not_restorable("tenant", &request.tenant))?;
-        Ok((
-            id,
-            if request.name.is_empty() {
-                tenant.name.clone()
-            } else {
-                wire::name(&request.name)?
-            },
-        ))
+        Ok((id, name_or(&request.name, &tenant.name)?))
     });
     let (tenant, name) = found.await?;
     log.commit(Change::UndeleteTenant { tenant, name })
@@ -206,15 +182,7 @@ pub async fn undelete_branch(
             .deleted_branches()
             .find(|(timeline, _)| Some(*timeline) == wanted);
         let (timeline, deleted) = found.ok_or_else(|| not_restorable("branch", &request.branch))?;
-        Ok((
-            id,
-            timeline,
-            if request.name.is_empty() {
-                deleted.name.clone()
-            } else {
-                wire::name(&request.name)?
-            },
-        ))
+        Ok((id, timeline, name_or(&request.name, &deleted.name)?))
     });
     let (tenant, timeline, name) = found.await?;
     crate::operations::isolation::before_undeletion(views, tenant, timeline, &name).await?;
@@ -247,6 +215,13 @@ pub async fn protect_branch(
     })
     .await?;
     views.timeline_info(tenant, timeline).await
+}
+
+fn name_or(given: &str, former: &Name) -> Result<Name> {
+    match given {
+        "" => Ok(former.clone()),
+        _ => wire::name(given),
+    }
 }
 
 fn not_restorable(what: &'static str, name: &str) -> Status {

@@ -91,7 +91,7 @@ macro_rules! handle {
             .and_then(|branch| agents::confirm_start($c.controller, branch, $r.0, $r.2))
             .map(|branch| crate::ancestry::respond(&$c.log.state(), branch))?
     };
-    (delete_branch, $c:tt, $r:tt) => { deletion::delete_branch($c.log, $c.views, $c.calls, $c.config, $r).await? };
+    (delete_branch, $c:tt, $r:tt) => { deletion::delete($c.log, $c.views, $c.calls, $c.config, $r, false).await? };
     (delete_branch_keeping_children, $c:tt, $r:tt) => { deletion::delete($c.log, $c.views, $c.calls, $c.config, $r, true).await? };
     (report_parked_sessions, $c:tt, $r:tt) => { uses::report_parked_sessions($c.controller, $r).await? };
     (delete_tenant, $c:tt, $r:tt) => { deletion::delete_tenant($c.log, $c.views, $c.calls, $c.config, $r).await? };

@@ -51,12 +51,7 @@ fn purged(state: &State, mut logs: Vec<v1::KeptLog>) -> Vec<v1::KeptLog> {
         logs.iter()
             .filter_map(|log| TenantId::from_slice(&log.tenant).ok()),
     ) {
-        let timelines = state
-            .tenants
-            .get(&id)
-            .into_iter()
-            .flat_map(|it| it.timelines.values());
-        let endpoints = timelines.flat_map(|it| &it.endpoints);
+        let endpoints = state.timelines_of(id).flat_map(|(_, it)| &it.endpoints);
         known.extend(endpoints.map(|(name, it)| (id, it.id, name.as_str())));
     }
     // An undelete adds a suffix to a name that was taken meanwhile.

@@ -75,11 +75,7 @@ pub async fn restore_branch(
         operation.activate_as = activate.then(|| name.clone());
         Ok(operation)
     };
-    replaced(
-        controller,
-        operations::run(controller, &tenant, tag.as_ref(), keep_for.in_plan(plan)).await?,
-    )
-    .await
+    replace(controller, &tenant, tag.as_ref(), keep_for.in_plan(plan)).await
 }
 
 pub async fn reset_branch(
@@ -90,11 +86,7 @@ pub async fn reset_branch(
     let tenant = std::mem::take(&mut request.tenant);
     let tag = keep_for.in_tag(operations::tag("reset", request_id, &request));
     let plan = plan_reset(controller, &tenant, &request, tag.clone());
-    replaced(
-        controller,
-        operations::run(controller, &tenant, tag.as_ref(), keep_for.in_plan(plan)).await?,
-    )
-    .await
+    replace(controller, &tenant, tag.as_ref(), keep_for.in_plan(plan)).await
 }
 
 pub(super) async fn plan_reset(
@@ -200,11 +192,14 @@ pub(crate) async fn replacement(
     Ok(new)
 }
 
-/// The response to a restore, reset or switch.
-pub(super) async fn replaced(
+/// Runs a restore, reset or switch.
+pub(super) async fn replace(
     controller: &Controller,
-    operation: Operation,
+    tenant: &str,
+    tag: Option<&operations::Tag>,
+    plan: impl Future<Output = Result<Operation>>,
 ) -> Answer<v1::RestoreBranchResponse> {
+    let operation = operations::run(controller, tenant, tag, plan).await?;
     let BranchRef { tenant, timeline, .. } = operation.branch;
     respond(
         controller,

@@ -12,10 +12,10 @@ use lakebed_proto::v1;
 use lakebed_types::{TenantId, TimelineId};
 use tonic::Status;
 
-use super::deletion::{delete_branch, purge_time};
+use super::deletion::{delete, purge_time};
 use super::lists::{check_token, page};
 use super::replacements::KeepFor;
-use super::restore::{plan_reset, replaced};
+use super::restore::{plan_reset, replace};
 use super::{AgentCalls, Answer, BranchPoints, Log, Result, Views, random_id};
 use crate::branch_point::At;
 use crate::config::ControllerConfig;
@@ -176,19 +176,13 @@ pub async fn delete_snapshot(
 ) -> Result<v1::DeleteBranchResponse> {
     let v1::DeleteSnapshotRequest { tenant, name } = request;
     let timeline = find_snapshot(log, &tenant, &name).await?.0.0.to_vec().into();
-    delete_branch(
-        log,
-        views,
-        calls,
-        config,
-        v1::DeleteBranchRequest {
-            tenant,
-            name,
-            purge: false,
-            timeline,
-        },
-    )
-    .await
+    let request = v1::DeleteBranchRequest {
+        tenant,
+        name,
+        purge: false,
+        timeline,
+    };
+    delete(log, views, calls, config, request, false).await
 }
 
 pub async fn restore_snapshot(
@@ -224,11 +218,7 @@ pub async fn restore_snapshot(
         };
         plan_reset(controller, &tenant, &reset, tag.clone()).await
     };
-    replaced(
-        controller,
-        operations::run(controller, &tenant, tag.as_ref(), keep_for.in_plan(plan)).await?,
-    )
-    .await
+    replace(controller, &tenant, tag.as_ref(), keep_for.in_plan(plan)).await
 }
 
 pub async fn get_snapshot_schedule(

@@ -66,11 +66,7 @@ fn holders(
             "cannot discard timeline {timeline}: {why}"
         )))
     };
-    if state
-        .tenants
-        .get(&tenant)
-        .is_some_and(|known| known.timelines.contains_key(&timeline))
-    {
+    if state.timeline(tenant, timeline).is_some() {
         return refuse("it belongs to a branch");
     }
     if aftermath::left_out(state).any(|(id, _)| id == tenant) {

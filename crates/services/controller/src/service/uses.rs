@@ -17,10 +17,7 @@ pub async fn note(controller: &Controller, timeline: Option<&v1::TimelineRef>) -
     let look = || {
         let state = controller.raft.state();
         let found = state
-            .tenants
-            .get(&tenant)?
-            .timelines
-            .get(&id)
+            .timeline(tenant, id)
             .filter(|found| found.deleted.is_none())?;
         if found.expires_unix_micros.is_some() {
             note_use(&mut controller.core(), id);

@@ -242,13 +242,9 @@ impl LayerHandle {
             Local::Absent => (Err(false), state.version),
         });
         let miss = |damage| Miss {
-            handle: self.clone(),
             version,
             damage,
-            plaintext: false,
-            range: None,
-            purpose: Purpose::ReadAhead(0),
-            along: Box::default(),
+            ..Miss::before_it_is_missed(self)
         };
         match found {
             Ok(layer) => Ok(layer),
@@ -271,13 +267,10 @@ impl LayerHandle {
     pub fn miss(self: &Arc<Self>, error: ReadError) -> Miss {
         let range = NotFetched::of(&error);
         Miss {
-            handle: self.clone(),
             version: self.look(|state| state.version),
             damage: range.is_none().then(|| Arc::new(error.into())),
-            plaintext: false,
             range,
-            purpose: Purpose::ReadAhead(0),
-            along: Box::default(),
+            ..Miss::before_it_is_missed(self)
         }
     }
 

@@ -181,10 +181,7 @@ struct Writing {
 impl Writing {
     fn create(directory: &Path, keys: &TimelineKeys, state: &Durable, start: Lsn) -> Writing {
         let format = wal_format(state);
-        let begin = Boundary {
-            lsn: start,
-            record_start: Lsn::INVALID,
-        };
+        let begin = Boundary::at(start);
         Writing {
             start,
             store: recovery::store(directory, format, start).with_keys(keys.clone()),

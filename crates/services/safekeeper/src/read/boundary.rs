@@ -26,10 +26,7 @@ pub fn at_or_below(files: &WalFiles, at: Lsn) -> Result<Boundary, WalStoreError>
         }
         page = Lsn(page.0 - WAL_PAGE_BYTES);
     }
-    let nothing = Boundary {
-        lsn: files.start(),
-        record_start: Lsn::INVALID,
-    };
+    let nothing = Boundary::at(files.start());
     Ok(last_before(files, files.start(), at)?.unwrap_or(nothing))
 }
 

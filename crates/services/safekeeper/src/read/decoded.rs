@@ -167,10 +167,7 @@ pub(crate) async fn from_archive(
     }
     Ok(Decoded {
         from: at.lsn,
-        end: Boundary {
-            lsn: decoder.position(),
-            record_start: decoder.last_record_start(),
-        },
+        end: Boundary::reached_by(&decoder),
         records,
         bytes,
     })
@@ -197,10 +194,7 @@ fn decode(files: &WalFiles, at: Boundary, commit: Lsn, count: ShardCount) -> Res
     if records.is_empty() {
         return Err(files.damaged(at.lsn, &"committed WAL holds no whole record here"));
     }
-    let end = Boundary {
-        lsn: decoder.position(),
-        record_start: decoder.last_record_start(),
-    };
+    let end = Boundary::reached_by(&decoder);
     Ok(Decoded {
         from: at.lsn,
         end,

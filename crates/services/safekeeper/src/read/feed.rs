@@ -29,7 +29,7 @@ use crate::server::Safekeeper;
 use crate::storage::recovery::Boundary;
 use crate::timeline::{Timeline, Working};
 use crate::wire::{self, FeedStart};
-use crate::write::propose::stopped_status;
+use crate::write::propose::{require_working, stopped_status};
 
 /// Batches that wait for a shard to take them.
 pub const BATCHES_AHEAD: usize = 2;
@@ -139,10 +139,7 @@ async fn send(
     start: &FeedStart,
     out: &Out,
 ) -> Result<(), Status> {
-    let working = timeline
-        .working
-        .as_ref()
-        .ok_or_else(|| stopped_status(timeline))?;
+    let working = require_working(timeline)?;
     let archive = safekeeper.archive(timeline);
     check_held(timeline, working, archive.is_some(), start.from)?;
     let mut heartbeat = Heartbeat {

@@ -12,7 +12,7 @@ use tonic::Status;
 use crate::read::read_wal::{self, Cursor};
 use crate::server::Safekeeper;
 use crate::timeline::Timeline;
-use crate::write::propose::stopped_status;
+use crate::write::propose::{require_working, stopped_status};
 
 type Out = mpsc::Sender<Result<v1::FollowedWal, Status>>;
 
@@ -35,10 +35,7 @@ pub(crate) async fn serve(safekeeper: Arc<Safekeeper>, timeline: Arc<Timeline>, 
 async fn send(safekeeper: &Safekeeper, timeline: &Timeline, mut at: Lsn, out: &Out) -> Result<(), Status> {
     let mut view = timeline.view();
     let mut cursor = Cursor::new(safekeeper, timeline);
-    let working = timeline
-        .working
-        .as_ref()
-        .ok_or_else(|| stopped_status(timeline))?;
+    let working = require_working(timeline)?;
     let recent = working.recent.subscribe();
     // Room comes first, so that a chunk holds everything that was committed meanwhile.
     while let Ok(room) = out.reserve().await {

@@ -29,7 +29,7 @@ use crate::server::Safekeeper;
 use crate::storage::recovery::Boundary;
 use crate::storage::wal_store::WalStoreError;
 use crate::timeline::{Timeline, Working};
-use crate::write::propose::stopped_status;
+use crate::write::propose::{require_working, stopped_status};
 
 /// Chunks that wait for the reader to take them.
 pub const CHUNKS_AHEAD: usize = 2;
@@ -55,10 +55,7 @@ pub(crate) fn check(
     request: &v1::ReadWalRequest,
     archive: Option<&Archive>,
 ) -> Result<Range, Status> {
-    let working = timeline
-        .working
-        .as_ref()
-        .ok_or_else(|| stopped_status(timeline))?;
+    let working = require_working(timeline)?;
     let (begin, end, term) = (Lsn(request.begin_lsn), Lsn(request.end_lsn), Term(request.term));
     if begin > end {
         return Err(Status::invalid_argument(format!(
@@ -197,10 +194,7 @@ async fn chunk(
     checked: &mut Option<CheckedWal>,
     (at, length): (Lsn, usize),
 ) -> Result<v1::WalChunk, Status> {
-    let working = timeline
-        .working
-        .as_ref()
-        .ok_or_else(|| stopped_status(timeline))?;
+    let working = require_working(timeline)?;
     let (files, term, limit) = (working.files.clone(), range.term, range.limit);
     let before = checked.take();
     let read = tokio::task::spawn_blocking(move || {
@@ -255,10 +249,7 @@ pub(crate) async fn find_boundary(
     at_or_below: Lsn,
     archive: Option<&Archive>,
 ) -> Result<v1::FindBoundaryResponse, Status> {
-    let working = timeline
-        .working
-        .as_ref()
-        .ok_or_else(|| stopped_status(timeline))?;
+    let working = require_working(timeline)?;
     let (before, commit) = {
         let view = timeline.view();
         let view = view.borrow();
@@ -359,10 +350,7 @@ pub(crate) async fn decode_archived(
     let mut begin = at;
     loop {
         if begin <= timeline_start {
-            return Ok(Boundary {
-                lsn: timeline_start,
-                record_start: Lsn::INVALID,
-            });
+            return Ok(Boundary::at(timeline_start));
         }
         // Again from further back when no record ends in the frame.
         begin = archive.boundary_before(&mut reader, begin).await?;

@@ -192,10 +192,7 @@ async fn round(safekeeper: &Safekeeper, timeline: &Timeline) {
 }
 
 fn start_of(working: &Working) -> Boundary {
-    Boundary {
-        lsn: working.files.start(),
-        record_start: Lsn::INVALID,
-    }
+    Boundary::at(working.files.start())
 }
 
 /// Checks one stretch, and heals it if need be; where the next begins, or `None` without the key.

@@ -36,6 +36,24 @@ pub struct Boundary {
     pub record_start: Lsn,
 }
 
+impl Boundary {
+    /// The end of the last record that a decoder has returned.
+    pub(crate) fn reached_by(decoder: &WalDecoder) -> Boundary {
+        Boundary {
+            lsn: decoder.position(),
+            record_start: decoder.last_record_start(),
+        }
+    }
+
+    /// A boundary whose preceding record is not known.
+    pub(crate) fn at(lsn: Lsn) -> Boundary {
+        Boundary {
+            lsn,
+            record_start: Lsn::INVALID,
+        }
+    }
+}
+
 /// WAL that was durable once, perhaps acknowledged, and does not read as it was written.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("WAL that was durable up to {below} is readable up to {after} only: {reason}", after = after.lsn)]
@@ -84,10 +102,7 @@ pub fn end(files: &WalFiles, commit: Lsn, at_least: Lsn) -> Result<(Boundary, Bo
 
 /// Reads all WAL below `commit`, from the start on, and reports the first damage.
 pub(crate) fn check_committed(files: &WalFiles, commit: Lsn, at_least: Lsn) -> Result<(), LoadError> {
-    let mut at = Boundary {
-        lsn: files.start(),
-        record_start: Lsn::INVALID,
-    };
+    let mut at = Boundary::at(files.start());
     loop {
         let to = Lsn(commit.0.min(at.lsn.0.saturating_add(check::STRETCH_BYTES)));
         let (after, reason) = match check::check(files, at, to, commit) {
@@ -130,10 +145,7 @@ fn decode_to_end(files: &WalFiles, known: Boundary) -> Result<Boundary, WalStore
             }
         }
     }
-    Ok(Boundary {
-        lsn: decoder.position(),
-        record_start: decoder.last_record_start(),
-    })
+    Ok(Boundary::reached_by(&decoder))
 }
 
 /// The WAL files of a timeline that starts at `start`, a record boundary. The first one that is made gets what makes it readable for

@@ -162,11 +162,7 @@ impl WalStore {
             });
         }
         let Some(end) = begin.checked_add(length) else {
-            return Err(WalStoreError::OutOfRange {
-                lsn: begin,
-                start: self.start,
-                write: self.write,
-            });
+            return Err(self.out_of_range(begin));
         };
         let access = self.keys.access()?;
         self.stopped = true; // until it is known that everything went well
@@ -190,11 +186,7 @@ impl WalStore {
     pub fn remove_below(&mut self, lsn: Lsn) -> Result<(), WalStoreError> {
         self.check_running()?;
         if lsn > self.write {
-            return Err(WalStoreError::OutOfRange {
-                lsn,
-                start: self.start,
-                write: self.write,
-            });
+            return Err(self.out_of_range(lsn));
         }
         self.start = self.start.max(lsn);
         let keep = self.segment_path(lsn.segment_number(self.segment_bytes));
@@ -298,11 +290,7 @@ impl WalStore {
     pub fn truncate(&mut self, lsn: Lsn) -> Result<(), WalStoreError> {
         self.check_running()?;
         if lsn < self.start || lsn > self.write {
-            return Err(WalStoreError::OutOfRange {
-                lsn,
-                start: self.start,
-                write: self.write,
-            });
+            return Err(self.out_of_range(lsn));
         }
         self.stopped = true;
         self.sync_dirty()?;
@@ -320,6 +308,14 @@ impl WalStore {
             })
         } else {
             Ok(())
+        }
+    }
+
+    fn out_of_range(&self, lsn: Lsn) -> WalStoreError {
+        WalStoreError::OutOfRange {
+            lsn,
+            start: self.start,
+            write: self.write,
         }
     }
 

@@ -60,10 +60,7 @@ impl Intake {
 
     /// The last record boundary.
     pub fn boundary(&self) -> Boundary {
-        Boundary {
-            lsn: self.decoder.position(),
-            record_start: self.decoder.last_record_start(),
-        }
+        Boundary::reached_by(&self.decoder)
     }
 
     /// Takes bytes that begin at [`Intake::expected`], and returns those of the records that are complete now, from
@@ -221,10 +218,7 @@ pub(crate) mod tests {
         let start = Lsn((3 << 20) + 8 * 20);
         let (wal, ends) = chain(start, 300);
         for size in [1, 7, 100, 5_000, wal.len()] {
-            let at = Boundary {
-                lsn: start,
-                record_start: Lsn::INVALID,
-            };
+            let at = Boundary::at(start);
             let mut intake = Intake::new(FORMAT, at);
             let mut out = Vec::new();
             for piece in wal.chunks(size) {
@@ -245,10 +239,7 @@ pub(crate) mod tests {
         let start = Lsn((3 << 20) + 8 * 20);
         let (wal, ends) = chain(start, 3);
         let cut = (ends[1].0 - start.0) as usize + 10;
-        let at = Boundary {
-            lsn: start,
-            record_start: Lsn::INVALID,
-        };
+        let at = Boundary::at(start);
         let mut intake = Intake::new(FORMAT, at);
         intake.accept(Bytes::copy_from_slice(&wal[..cut])).unwrap();
         let boundary = intake.boundary();

@@ -293,6 +293,11 @@ fn check_same(name: Name, again: Option<Name>) -> Result<(), Status> {
     }
 }
 
+/// The running parts of a timeline, or why it has none.
+pub(crate) fn require_working(timeline: &Timeline) -> Result<&Working, Status> {
+    timeline.working.as_ref().ok_or_else(|| stopped_status(timeline))
+}
+
 /// Why a timeline does not work.
 pub(crate) fn stopped_status(timeline: &Timeline) -> Status {
     status_of(&timeline.view().borrow())

@@ -4,7 +4,7 @@ use anyhow::Context;
 use lakebed_catalog::{Query, literal};
 use lakebed_pgtls::connection::ConnectionError;
 use lakebed_proto::v1;
-use lakebed_proto::v1::follower_finding::Severity::{Error, Note, Warning};
+use lakebed_proto::v1::follower_finding::Severity::Note;
 use serde::Deserialize;
 
 use super::host::{Host, Needs};
@@ -88,7 +88,7 @@ pub async fn source(source: &Source, feed: &v1::Feed, host: &Host) -> v1::FeedSt
         }
         Err(error) => {
             let (check, fix) = remedy(&error, &source.addresses()[0].target.user);
-            out.add(Error, check, format!("{error:#}"), fix);
+            out.error(check, format!("{error:#}"), fix);
         }
     }
     response.findings = out.worst_first();
@@ -111,8 +111,7 @@ async fn inspect(
     retention(&facts, options, out);
     if let Some(names) = &facts.omitted_tablespaces {
         let message = format!("a base backup of Postgres 15 omits these in-place tablespaces: {names}");
-        out.add(
-            Error,
+        out.error(
             "tablespaces",
             message,
             "move their contents and drop them, or use --logical",
@@ -176,8 +175,7 @@ fn capacity(facts: &Facts, options: &v1::FollowerOptions, out: &mut Findings) {
             "choose another name with --slot, or if nothing uses it:\nSELECT pg_drop_replication_slot('{}');",
             options.slot
         );
-        out.add(
-            Error,
+        out.error(
             "slot",
             format!("the source already has a slot named {}", options.slot),
             fix,
@@ -202,8 +200,7 @@ fn capacity(facts: &Facts, options: &v1::FollowerOptions, out: &mut Findings) {
                 "ALTER SYSTEM SET {setting} = {};  -- then restart the source",
                 needed + 4
             );
-            out.add(
-                Error,
+            out.error(
                 check,
                 format!("{setting} is {limit}, and must be at least {needed}"),
                 fix,
@@ -211,8 +208,7 @@ fn capacity(facts: &Facts, options: &v1::FollowerOptions, out: &mut Findings) {
         }
     }
     if facts.synchronous_standbys.contains('*') {
-        out.add(
-            Error,
+        out.error(
             "synchronous",
             "synchronous_standby_names has `*`, so commits on the source could wait for the follower instead of its standbys",
             format!("ALTER SYSTEM SET synchronous_standby_names = 'NAME, ...'; {RELOAD}"),
@@ -237,9 +233,8 @@ fn retention(facts: &Facts, options: &v1::FollowerOptions, out: &mut Findings) {
         let message =
             "max_slot_wal_keep_size is unlimited, so a stalled follower would fill the source's disk";
         return match options.allow_unlimited_retention {
-            true => out.add(Warning, "retention", message, fix),
-            false => out.add(
-                Error,
+            true => out.warn("retention", message, fix),
+            false => out.error(
                 "retention",
                 message,
                 fix + "\nor accept that with --allow-unlimited-retention",
@@ -251,8 +246,7 @@ fn retention(facts: &Facts, options: &v1::FollowerOptions, out: &mut Findings) {
         limit as f64 / seconds
     );
     match expected_mib * 2 >= limit {
-        true => out.add(
-            Warning,
+        true => out.warn(
             "retention",
             format!("{budget}; the source usually writes {expected_mib} MiB in that time"),
             fix,
@@ -263,8 +257,7 @@ fn retention(facts: &Facts, options: &v1::FollowerOptions, out: &mut Findings) {
 
 fn configuration(facts: &Facts, address: &Address, has_standbys: bool, slot: &str, out: &mut Findings) {
     if facts.data_directory.is_none() {
-        out.add(
-            Warning,
+        out.warn(
             "settings",
             "the role cannot read which libraries the source preloads, or where its configuration is; if pg_hba.conf is outside the data directory, the copy may admit only loopback",
             format!(
@@ -274,8 +267,7 @@ fn configuration(facts: &Facts, address: &Address, has_standbys: bool, slot: &st
         );
     }
     if !facts.full_page_writes {
-        out.add(
-            Warning,
+        out.warn(
             "full-page-writes",
             "full_page_writes is off, so indexes of extensions that rely on it, such as RUM, will be unreadable",
             format!("ALTER SYSTEM SET full_page_writes = on; {RELOAD}"),
@@ -290,8 +282,7 @@ fn configuration(facts: &Facts, address: &Address, has_standbys: bool, slot: &st
             facts.wal_keep_mib
         );
         match facts.wal_keep_mib {
-            0 => out.add(
-                Warning,
+            0 => out.warn(
                 "failover",
                 message,
                 format!(
@@ -307,16 +298,14 @@ fn configuration(facts: &Facts, address: &Address, has_standbys: bool, slot: &st
 fn admin_login(facts: &Facts, out: &mut Findings) {
     const CHECK: &str = "admin-login";
     if !facts.has_postgres_database {
-        out.add(
-            Error,
+        out.error(
             CHECK,
             "agents need the database `postgres`",
             "CREATE DATABASE postgres;",
         );
     }
     if facts.admin_role.is_none() {
-        out.add(
-            Error,
+        out.error(
             CHECK,
             "the admin role must be a superuser that may log in",
             "name one with --admin-role",

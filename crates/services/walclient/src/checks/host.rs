@@ -12,7 +12,6 @@ use lakebed_catalog::{Collation, Library, Provider, Query, collations, libraries
 use lakebed_fs::owner::Owner;
 use lakebed_pghost::initdb::Initial;
 use lakebed_pghost::{installed, requirements};
-use lakebed_proto::v1::follower_finding::Severity::{Error, Warning};
 use lakebed_types::PgVersion;
 
 use super::{Findings, Sql, some_of};
@@ -111,8 +110,7 @@ impl Host {
         let (mut out, major) = (Findings::default(), version.major());
         // Later versions store the sign in the control file.
         if version < PgVersion::V18 && !needs.foreign_indexes.is_empty() {
-            out.add(
-                Error,
+            out.error(
                 "architecture",
                 format!(
                     "the source has another architecture, so these indexes would miss rows: {}",
@@ -123,8 +121,7 @@ impl Host {
         }
         let Some(pg_bin) = installed::preferring(self.pg_bin.iter().cloned(), version) else {
             let fix = format!("on each agent's host: apt install postgresql-{major}");
-            out.add(
-                Error,
+            out.error(
                 "version",
                 format!("the source has Postgres {major}, which the agent lacks"),
                 fix,
@@ -144,8 +141,7 @@ impl Host {
                     extensions.extend(needs.extensions.difference(&available).cloned());
                     compare_collations(needs, &versions, &mut out);
                 }
-                Err(error) => out.add(
-                    Error,
+                Err(error) => out.error(
                     "agent",
                     format!("the agent cannot check extensions and collations: {error:#}"),
                     "",
@@ -157,8 +153,7 @@ impl Host {
                 let fix = format!(
                     "install them on each agent's host, usually with: apt install postgresql-{major}-NAME"
                 );
-                out.add(
-                    Error,
+                out.error(
                     kind,
                     format!("the agent lacks these {kind}: {}", some_of(&missing)),
                     fix,
@@ -229,16 +224,14 @@ fn compare_collations(needs: &Needs, versions: &BTreeMap<usize, String>, out: &m
         }
     }
     if !missing.is_empty() {
-        out.add(
-            Error,
+        out.error(
             "locales",
             format!("the agent lacks these locales: {}", some_of(&missing)),
             "on each agent's host: apt install locales-all",
         );
     }
     if !different.is_empty() {
-        out.add(
-            Warning,
+        out.warn(
             "collations",
             format!("the agent has other versions of these collations, so it cannot use the source's indexes on text: {}", some_of(&different)),
             "give the agents the source's operating system, or use --logical; otherwise each branch needs `lakebed platform adopt ENDPOINT`",

@@ -4,7 +4,7 @@ use anyhow::Context;
 use lakebed_catalog::server;
 use lakebed_control_client::bootstrap::Reported;
 use lakebed_pgconf::access::HIDDEN_QUOTES;
-use lakebed_proto::v1::follower_finding::Severity::{Error, Note, Warning};
+use lakebed_proto::v1::follower_finding::Severity::Note;
 
 use super::{Findings, Sql};
 use crate::server::identifier;
@@ -46,26 +46,20 @@ pub(super) async fn check(
     if has_settings && !rights.files {
         let message = "postgresql.conf is outside the data directory, and the role cannot read it: the copy lacks its custom settings, \
             and those that this role or database overrides";
-        out.add(
-            Warning,
-            "configuration",
-            message,
-            grant("pg_show_all_file_settings"),
-        );
+        out.warn("configuration", message, grant("pg_show_all_file_settings"));
     }
     if has_rules && !rights.rules {
         let message = "pg_hba.conf is outside the data directory, and the role cannot read it";
-        out.add(Error, "access-rules", message, grant("pg_hba_file_rules"));
+        out.error("access-rules", message, grant("pg_hba_file_rules"));
     } else if has_rules {
         let rules = sql.get(server::rules()).await?;
         out.add(Note, "access-rules", HIDDEN_QUOTES[0], HIDDEN_QUOTES[1]);
         let fix = "after the copy, store other rules with `lakebed config hba`";
         if rules.text.is_none() {
             let message = "pg_hba.conf has an error, or a role or database is named like one of its keywords, so the copy admits only loopback";
-            out.add(Warning, "access-rules", message, fix);
+            out.warn("access-rules", message, fix);
         } else if let Some(methods) = rules.rejected {
-            out.add(
-                Warning,
+            out.warn(
                 "access-rules",
                 format!("the copy rejects the clients of pg_hba.conf's rules for {methods}"),
                 fix,

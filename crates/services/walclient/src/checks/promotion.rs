@@ -2,7 +2,7 @@
 
 use lakebed_catalog::Query;
 use lakebed_proto::v1;
-use lakebed_proto::v1::follower_finding::Severity::{Note, Warning};
+use lakebed_proto::v1::follower_finding::Severity::Note;
 
 use super::{APPLICATION_NAME, Findings, Sql, settings, some_of};
 use crate::server::is_lakebed;
@@ -15,7 +15,7 @@ pub async fn promotion(source: &Source, feed: &v1::Feed, controllers: &[String])
         let message = format!(
             "the source's unlogged rows, slots and changed settings do not carry over, and cannot all be listed: {error:#}"
         );
-        out.add(Warning, "source", message, "");
+        out.warn("source", message, "");
     }
     out.add(
         Note,
@@ -45,8 +45,7 @@ async fn inspect(
             "the source is on timeline {} and the branch on 1, so neither it nor its standbys can continue as standbys of the branch",
             server.format.timeline
         );
-        out.add(
-            Warning,
+        out.warn(
             "way-back",
             message,
             "for a way back, run `pg_basebackup -R` against the promoted endpoint",
@@ -93,7 +92,7 @@ async fn inspect(
         ),
     ] {
         if !names.is_empty() {
-            out.add(Warning, check, format!("{message}: {}", some_of(&names)), fix);
+            out.warn(check, format!("{message}: {}", some_of(&names)), fix);
         }
     }
     settings::compare(&mut sql, feed, controllers, out).await

@@ -8,7 +8,6 @@ use lakebed_control_client::controller::{connect_any, told};
 use lakebed_page_client::configuration::Stored;
 use lakebed_pgconf::{managed, syntax};
 use lakebed_proto::v1;
-use lakebed_proto::v1::follower_finding::Severity::Warning;
 use serde::Deserialize;
 
 use super::{Findings, Sql, some_of};
@@ -121,8 +120,7 @@ pub(super) async fn compare(
             .unzip();
     if !names.is_empty() {
         let fix = format!("lakebed config set {tenant_name}/{name} {}", arguments.join(" "));
-        out.add(
-            Warning,
+        out.warn(
             CHECK,
             format!("these settings differ from the source's: {}", some_of(&names)),
             fix,

@@ -29,12 +29,10 @@ impl Lag {
             .map(|(_, seen)| now - *seen)
             .filter(|lag| *lag > MAX_LAG)
         {
-            progress.findings.insert(0, v1::FollowerFinding {
-                severity: v1::follower_finding::Severity::Warning.into(),
-                check: "lag".to_owned(),
-                message: format!("it lags {} s behind its source", lag.as_secs()),
-                fix: "check the network and the agent's load; a logical follower is slow to update a large table that has no key".to_owned(),
-            });
+            let message = format!("it lags {} s behind its source", lag.as_secs());
+            let fix = "check the network and the agent's load; a logical follower is slow to update a large table that has no key";
+            let finding = super::finding(v1::follower_finding::Severity::Warning, "lag", message, fix);
+            progress.findings.insert(0, finding);
         }
     }
 }

@@ -102,13 +102,7 @@ impl Feed {
     }
 
     async fn copy(&self, mut feed: v1::Feed) -> anyhow::Result<v1::BranchInfo> {
-        let (feeds, reference) = (
-            &self.agent.feeds,
-            v1::FeedRef {
-                id: feed.id,
-                epoch: feed.epoch,
-            },
-        );
+        let (feeds, reference) = (&self.agent.feeds, super::reference(&feed));
         feed.branch = Some(feeds.begin_copy(reference).await?);
         let last = self.work(feed.clone(), None).await?;
         let request = v1::FinishFeedCopyRequest {

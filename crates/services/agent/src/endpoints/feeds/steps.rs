@@ -31,12 +31,7 @@ const CONFIRMED: &str = "select coalesce(min(coalesce(flush_lsn, '0/0')) filter 
 
 fn finding(severity: Severity, check: &str, message: String, fix: &str) -> v1::FeedStepResponse {
     v1::FeedStepResponse {
-        findings: vec![v1::FollowerFinding {
-            severity: severity.into(),
-            check: check.to_owned(),
-            message,
-            fix: fix.to_owned(),
-        }],
+        findings: vec![super::finding(severity, check, message, fix)],
         ..Default::default()
     }
 }
@@ -61,7 +56,7 @@ pub(super) async fn run(
 if request.lsn != 0 {
 let message = format!("Lakebed takes --lsn on trust, because it cannot ask the source: if {} is not from the source's latest demotion, commits that have not arrived are missing", Lsn(request.lsn));
 let fix = "compare it with `demoted at` in `lakebed follow show` in the other region";
-response.findings.extend(finding(Severity::Warning, "end", message, fix).findings);
+                response.findings.push(super::finding(Severity::Warning, "end", message, fix));
 }
             if let Some(running) = agent.feeds.find(feed) {
                 response

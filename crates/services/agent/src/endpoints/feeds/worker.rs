@@ -32,10 +32,7 @@ pub(super) async fn run(
 ) -> anyhow::Result<JobStatus> {
     let directory = Directory::create(agent)?;
     let feed = request.feed.as_ref().context("the job has no feed")?;
-    let reference = v1::FeedRef {
-        id: feed.id,
-        epoch: feed.epoch,
-    };
+    let reference = super::reference(feed);
     // The agent's certificate allows an import, but no access to WAL.
     let needs_token = matches!(
         (request.step(), feed.task()),

@@ -14,7 +14,7 @@ impl PoolLogins for Service {
     ) -> Result<Response<v1::LoginCheck>, Status> {
         let (query, mut check) = (request.into_inner(), v1::LoginCheck::default());
         // The count comes first, so that it includes no termination that has followed a change of this password.
-        if let Some(run) = self.0.known(&query.endpoint).and_then(|slot| slot.run()) {
+        if let Some(run) = self.0.run_of(&query.endpoint) {
             let admin = run.options().admin_role;
             let mut found = run
                 .monitor

@@ -131,17 +131,11 @@ enum LakeSyncMode {
 }
 
 impl From<LakeCatalog> for Catalog {
-    fn from(
-        LakeCatalog {
-            url,
-            warehouse,
-            secret,
-        }: LakeCatalog,
-    ) -> Catalog {
+    fn from(given: LakeCatalog) -> Catalog {
         Catalog {
-            url,
-            warehouse,
-            secret,
+            url: given.url,
+            warehouse: given.warehouse,
+            secret: given.secret,
         }
     }
 }

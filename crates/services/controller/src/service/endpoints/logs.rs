@@ -7,9 +7,7 @@ use futures::StreamExt;
 use lakebed_proto::v1;
 use lakebed_proto::v1::compute_logs_client::ComputeLogsClient;
 use prost::Message;
-use tonic::Code;
 
-use crate::nodes::NodeError;
 use crate::service::{AgentCalls, Result, Views};
 
 const AGENT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -87,12 +85,7 @@ async fn read_part(
         .await
     {
         Ok(part) => Ok(part),
-        // With TLS, an agent refuses a method for which it has no rule.
-        Err(NodeError::Answered { status, .. })
-            if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) =>
-        {
-            Err(missing("it runs an older release"))
-        }
+        Err(error) if error.is_unknown_call() => Err(missing("it runs an older release")),
         Err(error) => {
             tracing::warn!(agent = agent.name, endpoint = endpoint.name, %error, "cannot read a server log");
             Err(missing("the request failed; see the controller's log"))

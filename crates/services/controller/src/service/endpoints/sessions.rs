@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use lakebed_proto::v1;
 use lakebed_proto::v1::compute_sessions_client::ComputeSessionsClient;
-use tonic::{Code, Status};
+use tonic::Status;
 
-use crate::nodes::NodeError;
 use crate::service::{AgentCalls, Result, Views};
 
 /// Longer than the agent waits for gateways.
@@ -27,10 +26,7 @@ pub async fn list_sessions(
     let call = async |channel| ComputeSessionsClient::new(channel).collect_sessions(query).await;
     let listed = calls.connections().call(&address, AGENT_TIMEOUT, call).await;
     listed.map_err(|error| match error {
-        // With TLS, an agent refuses a method for which it has no rule.
-        NodeError::Answered { status, .. }
-            if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) =>
-        {
+        error if error.is_unknown_call() => {
             Status::failed_precondition(format!("agent {agent} is too old to list sessions; upgrade it"))
         }
         error => {

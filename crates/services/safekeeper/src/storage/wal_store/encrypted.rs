@@ -61,11 +61,7 @@ impl WalStore {
         }
         let length = self.write.0.saturating_sub(begin.0).min(wal.len() as u64);
         if length == 0 {
-            return Err(WalStoreError::OutOfRange {
-                lsn: begin,
-                start: self.start,
-                write: self.write,
-            });
+            return Err(self.out_of_range(begin));
         }
         let patch = (begin, &wal[..length as usize]);
         let copy = Replacement::repaired(&place, &self.key()?, patch, self.flush)?;

@@ -14,6 +14,7 @@ use tonic::Status;
 use super::task::{Handle, Question};
 use super::{ADMIN_ROLE, Order, destination, to_wire};
 use crate::endpoints::Agent;
+use crate::endpoints::feeds::finding;
 use crate::lock;
 
 /// A promotion must not hang on a source that is down.
@@ -22,15 +23,6 @@ const SOURCE_TIMEOUT: Duration = Duration::from_secs(15);
 const REHEARSAL_TIMEOUT: Duration = Duration::from_secs(45);
 const FEED_TIMEOUT: Duration = Duration::from_secs(10);
 const SEQUENCE_ADVICE: &str = "without the source, sequences that belong to no column may repeat values; `lakebed endpoint show` names them";
-
-fn finding(severity: Severity, check: &str, message: impl Into<String>, fix: &str) -> v1::FollowerFinding {
-    v1::FollowerFinding {
-        severity: severity.into(),
-        check: check.to_owned(),
-        message: message.into(),
-        fix: fix.to_owned(),
-    }
-}
 
 async fn in_time<T>(limit: Duration, work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     tokio::time::timeout(limit, work).await.context("timed out")?
@@ -106,15 +98,12 @@ pub(in crate::endpoints::feeds) async fn step(
             } else {
                 await_feed(agent, &feed).await
             };
-            response.findings = match in_time(
-                if request.force {
-                    SOURCE_TIMEOUT
-                } else {
-                    REHEARSAL_TIMEOUT
-                },
-                ask(handle, Question::Obstacles { with_way_back }),
-            )
-            .await
+            let limit = if request.force {
+                SOURCE_TIMEOUT
+            } else {
+                REHEARSAL_TIMEOUT
+            };
+            response.findings = match in_time(limit, ask(handle, Question::Obstacles { with_way_back })).await
             {
                 Ok(obstacles) => obstacles.findings,
                 Err(error) => vec![finding(

@@ -79,10 +79,7 @@ pub(in crate::endpoints::feeds) async fn run(
     );
     let task = Task {
         agent: agent.clone(),
-        feed: v1::FeedRef {
-            id: feed.id,
-            epoch: feed.epoch,
-        },
+        feed: crate::endpoints::feeds::reference(&feed),
         scope,
         report,
         stop,
