@@ -155,6 +155,11 @@ async fn a_migration_stops_the_way_back_at_its_place_or_is_refused() {
             warning.contains("waits") && !warning.contains("ERROR"),
             "{warning}"
         );
+        let next = "alter table s.c add next int";
+        let early = repetition(&messages(&branch, next), next);
+        assert!(
+            messages(&origin, &format!("reset role; {early}")).contains("ERROR:  repeat the migration at")
+        );
         for migration in [
             "alter table a add n timestamptz default now()",
             "alter table a add n date default current_date",
