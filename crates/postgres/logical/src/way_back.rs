@@ -45,8 +45,11 @@ pub(crate) async fn prepare(destination: &Destination, databases: &[String]) -> 
 /// The replica role keeps users' event triggers from running as the function's owner.
 fn guard(name: &str) -> String {
     let alterations = "'ALTER TABLE', 'ALTER INDEX', 'ALTER SCHEMA', 'ALTER TYPE'";
+    let lines = include_str!("way_back/repeat.sql").lines().map(str::trim);
+    let repeat: Vec<_> = lines.filter(|line| !line.starts_with("--")).collect();
     let body = include_str!("way_back/trigger.sql")
         .replace("{barrier}", include_str!("way_back/barrier.sql"))
+        .replace("{repeat}", &escape_literal(&repeat.join(" ")))
         .replace("{barriers}", BARRIERS)
         .replace("{name}", name)
         .replace("{alterations}", alterations)
@@ -123,7 +126,7 @@ pub async fn problems(source: &crate::Source) -> anyhow::Result<Vec<Finding>> {
     for database in source.databases(&source.open_any().await?).await? {
         let rules = vec![
             rule(Severity::Warning, "way_back", "the way back is not applying changes",
-                format!("select subname, 'read the old source''s log, and repeat the branch''s migrations there; if it misses the target relation lakebed.migration_N, search the branch''s log for that name; it also needs tables under their interim names, and a key on tables with json' from pg_subscription s
+                format!("select subname, 'read the old source''s log, and repeat the branch''s migrations there; if it stops at lakebed.migration_N, search the branch''s log for that name; it also needs tables under their interim names, and a key on tables with json' from pg_subscription s
                     where {own} and not exists (select from pg_stat_subscription where subid = s.oid and received_lsn is not null)")),
             rule(Severity::Warning, "way_back", "the way back lacks these tables",
                 format!("select c.oid::regclass, format('once the old source has all of the branch''s migrations, SET default_transaction_read_only = off; then ALTER SUBSCRIPTION %I REFRESH PUBLICATION; its log shows a failing copy', subname)

@@ -32,7 +32,7 @@ fn after<'a>(warning: &'a str, words: &str) -> &'a str {
 
 /// What a warning's hint says to run on the old source.
 fn repetition(warning: &str, migration: &str) -> String {
-    after(warning, "run there: ").replace("<this transaction's schema changes>", migration)
+    after(warning, "on the old source: ").replace("<this transaction's schema changes>", migration)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -42,6 +42,7 @@ async fn a_migration_stops_the_way_back_at_its_place_or_is_refused() {
             let mut cluster = Cluster::init_with(&installation, &Default::default());
             cluster.start(&[
                 "wal_level=logical",
+                "max_prepared_transactions=1",
                 "wal_retrieve_retry_interval=50",
                 "timezone=America/Lima",
             ]);
@@ -129,37 +130,60 @@ async fn a_migration_stops_the_way_back_at_its_place_or_is_refused() {
             "alter table late alter n type int using n * 100",
         );
         messages(&branch, &format!("{create}; insert into late values (1)"));
-        origin.sql(&format!(
-            "{create}; alter table late add constraint held check (false)"
-        ));
+        origin.sql(create);
+        branch.sql(&writes(98));
+        wait_until("the new table's rows", || origin.sql(ROWS) == branch.sql(ROWS));
+        origin.sql("begin; lock late in share mode; prepare transaction 'held'");
         assert_eq!(refresh(), "");
+        // A subscription that waits at a barrier starts no copy.
+        wait_until("the copy's worker", || has_state("late", "d"));
         let warning = messages(&branch, convert);
         let (barrier, resume) = (after(&warning, "transaction, at "), repetition(&warning, convert));
-        origin.sql("alter table late drop constraint held");
+        origin.sql("rollback prepared 'held'");
         wait_until("the late copy", || {
             has_state("late", "f") || has_state("late", "s")
         });
         assert!(
             messages(&origin, &format!("reset role; {resume}")).contains("ERROR:  the copy of late overlaps")
         );
-        origin.sql(&format!("create table {barrier} (n int)"));
+        origin.sql(&format!(
+            "begin; drop view {barrier}; create table {barrier} (n int); commit"
+        ));
         wait_until("the copy's end", || has_state("late", "r"));
+
+        let is_early = |resume: &str| {
+            let impatient = resume.replace("1..600", "1..5");
+            messages(&origin, &format!("reset role; {impatient}"))
+                .contains("ERROR:  the subscription has not reached")
+        };
+        origin.sql("begin; lock a in share mode; prepare transaction 'held'");
+        branch.sql(&writes(99));
+        let resume = repetition(&messages(&branch, SWAP), SWAP);
+        assert!(is_early(&resume), "an earlier commit is not applied");
+        assert!(refresh().contains("cannot use relation"));
+        origin.sql(&format!("rollback prepared 'held'; {resume}"));
+        assert_eq!(origin.sql(ROWS), branch.sql(ROWS));
 
         let backfill = |column| {
             format!(
                 "alter table a add {column} int default 1; update a set {column} = 2; alter table a alter {column} set not null;"
             )
         };
-        let warning = messages(&branch, &(backfill("p") + &backfill("q")));
+        let warning = messages(
+            &branch,
+            &format!("update a set x = 3; {}{}", backfill("p"), backfill("q")),
+        );
         assert!(
             warning.contains("waits") && !warning.contains("ERROR"),
             "{warning}"
         );
         let next = "alter table s.c add next int";
-        let early = repetition(&messages(&branch, next), next);
-        assert!(
-            messages(&origin, &format!("reset role; {early}")).contains("ERROR:  repeat the migration at")
-        );
+        assert!(is_early(&repetition(&messages(&branch, next), next)));
+        // The subscription writes to the table before it meets this barrier.
+        origin.sql(&repetition(
+            &warning,
+            "alter table a add p int default 1, add q int default 1",
+        ));
         for migration in [
             "alter table a add n timestamptz default now()",
             "alter table a add n date default current_date",

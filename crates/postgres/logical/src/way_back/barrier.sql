@@ -12,7 +12,6 @@ declare
     culprit text;
     subject text;
     settings text;
-    order_check text;
     otherwise text := 'Or run `lakebed follow delete --drop-way-back`, or SET lakebed.guard_way_back = off and repair the old source by hand.';
 begin
     if tg_event = 'table_rewrite' then
@@ -96,8 +95,6 @@ begin
                 raise feature_not_supported using message = format('the way back to the old source must wait for this change, which would stop publication %I too', culprit),
                     hint = 'List its tables or schemas instead of FOR ALL TABLES. ' || otherwise;
             end if;
-            select format('IF to_regclass(%1$L) IS NULL THEN RAISE ''repeat the migration at %1$s first''; END IF; ', previous) into order_check
-                from ({barriers} order by c.oid desc limit 1) b(previous);
             execute format('create table %1$s (n int); alter table %1$s replica identity full; grant select on %1$s to public', barrier);
             execute format('alter publication {name}_later add table %1$s; insert into %1$s default values', barrier);
             for relation in {barriers} order by c.oid desc offset 100 loop
@@ -109,12 +106,7 @@ begin
             notes := notes || jsonb_build_object('barrier', settings, 'warned', true);
             raise warning 'the way back to the old source waits before this transaction, at %', barrier
                 using detail = format('The first such change is %s. Postpone constraints that need this transaction''s rows, and keep the interim names of new tables until it has passed.', subject),
-                    -- A copy that has finished, but that the subscription has not reached, may have the change already.
-                    hint = format('Once the old source''s log reports that table as a missing "logical replication target relation", run there: BEGIN READ WRITE; %s<this transaction''s schema changes>; '
-                        'DO $$ DECLARE t regclass; BEGIN %sFOR t IN SELECT srrelid FROM pg_subscription_rel JOIN pg_subscription s ON s.oid = srsubid '
-                        'WHERE subname = ''{name}'' AND srsubstate IN (''f'', ''s'') AND srrelid::regclass::text !~ ''^lakebed[.]'' LOOP '
-                        'RAISE ''the copy of %% overlaps this migration; omit this check, and copy its rows by hand when you return'', t; END LOOP; END $$; '
-                        'CREATE SCHEMA IF NOT EXISTS lakebed; CREATE TABLE %s (n int); COMMIT;', settings, order_check, barrier);
+                    hint = 'Run this on the old source: ' || format({repeat}, barrier, settings);
         end if;
     end if;
 end;
