@@ -58,11 +58,12 @@ pageserver:
 agent:
   replicas: 2
   resources:                              # for all its computes together
-    requests: {cpu: "2", memory: 8Gi, ephemeral-storage: 60Gi}
+    requests: {cpu: "1", memory: 8Gi, ephemeral-storage: 12Gi}
   drainSeconds: 300                       # for a stopping pod to hand its endpoints over; added to the grace period
   maxComputes: 16
-  localCache: 3GiB                        # for each compute
-  keptFiles: 8GiB                         # for all stopped computes; with the caches, within ephemeral-storage
+  localCache: 512MiB                      # for each compute
+  keptFiles: 2GiB                         # for all stopped computes; with the caches, within ephemeral-storage or cacheVolume
+  # cacheVolume: {size: 100Gi}            # instead of the node's disk; deleted with its pod; also takes storageClass
   sharedMemory: 2Gi                       # 1 MiB for each GiB of relations
 
 gateway:
@@ -70,14 +71,20 @@ gateway:
   resources:
     requests: {cpu: 500m, memory: 512Mi}
   drainSeconds: 300                       # for a stopping pod to close its sessions between transactions
+  # noticeSeconds: 150                    # accepts logins for this long first, at most half of the drain; default: 150, or 10 with ClusterIP
+  # minReadySeconds: 120                  # from a new pod's readiness to the next pod's stop; default: 120, or 10 with ClusterIP
   publicAddress: ""                       # HOST:PORT in connection strings; default: the Service postgres
   domain: ""                              # turns on TLS for *.DOMAIN, with the Secret gateway-tls
-  service: {type: ClusterIP, annotations: {}}
+  service:
+    type: ClusterIP
+    annotations: {}
+    externalTrafficPolicy: Local          # keeps the clients' addresses, for --allow; or Cluster
+    healthCheckFrom: []                   # a load balancer's networks, which the network policy admits to port 7104
 
 lake:
   replicas: 0
   resources:
-    requests: {cpu: "1", memory: 3Gi, ephemeral-storage: 20Gi}
+    requests: {cpu: "1", memory: 3Gi, ephemeral-storage: 4Gi}
   maxJobs: 8
   jobMemory: 256MiB
   allowedLocations: []                    # required with replicas, such as s3://example-lake

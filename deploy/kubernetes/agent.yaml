@@ -65,6 +65,8 @@ spec:
           env:
             - name: NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            - name: POD_IP
+              valueFrom: {fieldRef: {fieldPath: status.podIP}}
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             - name: LAKEBED_ZONE
@@ -72,7 +74,7 @@ spec:
             - name: LAKEBED_DRAIN_ON_STOP  # hands its endpoints over to other agents
               value: 300s
             - name: LAKEBED_KEPT_FILES_BYTES  # with the caches, within the request for ephemeral storage
-              value: 8GiB
+              value: 2GiB
           ports:
             - {name: grpc, containerPort: 7005}
             - {name: admin, containerPort: 7105}
@@ -86,7 +88,7 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 5
           resources:
-            requests: {cpu: "2", memory: 8Gi, ephemeral-storage: 60Gi}
+            requests: {cpu: "1", memory: 8Gi, ephemeral-storage: 12Gi}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -109,6 +111,8 @@ spec:
           emptyDir: {}
         - name: data
           emptyDir: {}
+          # Or, for caches that the node's disk cannot hold:
+          # ephemeral: {volumeClaimTemplate: {spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 100Gi}}}}}
         # Kubernetes gives 64 MiB. A GiB of relations takes 1 MiB, and each file 4 KiB at least.
         - name: shm
           emptyDir: {medium: Memory, sizeLimit: 2Gi}

@@ -60,7 +60,7 @@ spec:
               until [ $stopping ]; do
                 lakebed compute --connect lakebed://controller-0:7000,controller-1:7000,controller-2:7000/acme/main \
                   --pg-bin /usr/lib/postgresql/15/bin \
-                  --dir /compute/run --pg-listen 0.0.0.0 --admin-listen 0.0.0.0:7103 --local-cache 20GiB \
+                  --dir /compute/run --pg-listen 0.0.0.0 --admin-listen 0.0.0.0:7103 --local-cache 2GiB \
                   --credentials /etc/lakebed-credentials --if-unused --set shared_buffers=512MB &
                 compute=$!
                 wait $compute; code=$?
@@ -79,7 +79,7 @@ spec:
             httpGet: {path: /readyz, port: admin}
             periodSeconds: 2
           resources:
-            requests: {cpu: 500m, memory: 2Gi, ephemeral-storage: 25Gi}
+            requests: {cpu: 500m, memory: 2Gi, ephemeral-storage: 4Gi}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

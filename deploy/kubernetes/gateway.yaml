@@ -40,6 +40,7 @@ spec:
   serviceName: gateway
   replicas: 2
   podManagementPolicy: Parallel
+  minReadySeconds: 10                     # for clients to be routed to it, before the next gateway stops
   selector:
     matchLabels: {app: gateway}
   template:
@@ -76,12 +77,16 @@ spec:
           env:
             - name: NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            - name: POD_IP
+              valueFrom: {fieldRef: {fieldPath: status.podIP}}
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             - name: LAKEBED_ZONE
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
             - name: LAKEBED_DRAIN_ON_STOP  # closes its sessions between transactions
               value: 300s
+            - name: LAKEBED_STOP_NOTICE   # accepts logins for this long first; a load balancer needs more: see README.md
+              value: 10s
           ports:
             - {name: postgres, containerPort: 5432}
             - {name: admin, containerPort: 7104}

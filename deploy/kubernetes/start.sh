@@ -21,6 +21,8 @@ fi
 [ "$role" != agent ] || [ "$EUID" != 0 ] || chmod +t /var/lib/lakebed /tmp /dev/shm
 
 sed "s/NODE_ID/$node_id/; s/POD/$HOSTNAME/; s/NAMESPACE/$NAMESPACE/" "/etc/lakebed/$role.toml" >"/tmp/$role.toml"
+# Probes and Services use the pod's first address. Listening on [::] everywhere would fail on a kernel without IPv6.
+[[ ${POD_IP:-} != *:* ]] || sed -Ei 's/^((admin_)?listen = ")0\.0\.0\.0:/\1[::]:/' "/tmp/$role.toml"
 # Certificates for earlier releases have only a controller's short name, which other namespaces cannot resolve.
 if [ "$role" = controller ] &&
     [[ $(openssl x509 -noout -in /etc/lakebed-credentials/tls.crt -checkhost "$HOSTNAME.$NAMESPACE.svc") != *"does match"* ]]; then

@@ -52,7 +52,7 @@ def stateful_sets(rendered):
     return {item["metadata"]["name"]: item["spec"] for item in rendered.values() if item["kind"] == "StatefulSet"}
 
 
-def started(config):
+def started(config, address="10.0.0.1"):
     """The configuration that start.sh gives a pageserver."""
     with tempfile.TemporaryDirectory() as root:
         for directory in ("etc/lakebed", "tmp"):
@@ -61,6 +61,7 @@ def started(config):
         Path(root, "lakebed").symlink_to("/bin/true")
         script = re.sub(r"/(etc|tmp)\b", r"./\1", (DEPLOY / "kubernetes/start.sh").read_text())
         pod = {"PATH": f"{root}:{os.defpath}", "HOSTNAME": "pageserver-1", "NAMESPACE": "shop", "NODE_NAME": "node"}
+        pod["POD_IP"] = address
         subprocess.run(["bash", "-c", script, "start.sh", "pageserver"], cwd=root, env=pod, check=True)
         return tomllib.loads(Path(root, "tmp/pageserver.toml").read_text())["pageserver"]
 
@@ -99,6 +100,7 @@ class Chart(unittest.TestCase):
             ("pageserver.volume.size", "100GiB", "size"),
             ("agent.podLabels", {"app": "x"}, "agent.podLabels"),
             ("agent.maxCompute", 4, "maxCompute"),
+            ("gateway.noticeSeconds", 151, "half of gateway.drainSeconds"),
             ("lake.replicas", 1, "allowedLocations"),
             ("monitoring.rules", "alerts.yml", "rule file"),
         ]:
@@ -131,6 +133,30 @@ class Chart(unittest.TestCase):
         config = started(files["pageserver.toml"])
         self.assertEqual((config["node_id"], config["store"]), (102, url))
         self.assertEqual(started('[pageserver]\nstore = "s3://bucket/NAMESPACE"')["store"], "s3://bucket/shop")
+
+    def test_a_pod_listens_in_the_family_of_its_address(self):
+        for address, host in {"10.0.0.1": "0.0.0.0", "fd00::1": "[::]"}.items():
+            config = started((DEPLOY / "kubernetes/pageserver.toml").read_text(), address)
+            self.assertEqual((config["listen"], config["admin_listen"]), (f"{host}:7002", f"{host}:7102"))
+
+    def test_a_cache_volume_changes_nothing_else(self):
+        before, after = resources(helm({})), resources(helm({"agent.cacheVolume": {"size": "9Gi", "storageClass": "ssd"}}))
+        _, volumes = (stateful_sets(chart)["agent"]["template"]["spec"].pop("volumes") for chart in (before, after))
+        self.assertEqual(before, after)
+        (claim,) = [item["ephemeral"]["volumeClaimTemplate"]["spec"] for item in volumes if item["name"] == "data"]
+        self.assertEqual((claim["storageClassName"], claim["resources"]["requests"]["storage"]), ("ssd", "9Gi"))
+
+    def test_gateways_wait_for_a_load_balancer(self):
+        service = {"gateway.service.type": "LoadBalancer", "gateway.service.healthCheckFrom": ["10.0.1.0/24"]}
+        own = {"gateway.noticeSeconds": 0, "gateway.minReadySeconds": 5, "gateway.service.externalTrafficPolicy": "Cluster"}
+        for values, notice, ready, policy in [({}, "150s", 120, "Local"), (own, "0s", 5, "Cluster")]:
+            chart = resources(helm(service | values))
+            spec = stateful_sets(chart)["gateway"]
+            self.assertIn({"name": "LAKEBED_STOP_NOTICE", "value": notice}, spec["template"]["spec"]["containers"][0]["env"])
+            self.assertEqual(spec["minReadySeconds"], ready)
+            self.assertEqual(chart["Service/postgres"]["spec"]["externalTrafficPolicy"], policy)
+            rule = {"from": [{"ipBlock": {"cidr": "10.0.1.0/24"}}], "ports": [{"port": 7104}]}
+            self.assertIn(rule, chart["NetworkPolicy/lakebed"]["spec"]["ingress"])
 
     def test_a_change_restarts_only_its_role(self):
         before = stateful_sets(resources(helm({})))

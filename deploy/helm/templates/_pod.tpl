@@ -54,6 +54,7 @@ containers:
     command: [bash, /etc/lakebed/start.sh, {{ .role }}]
     env:
       - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
+      - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
       - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
       - {name: LAKEBED_ZONE, valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}}
       {{- if eq .role "controller" }}
@@ -65,6 +66,9 @@ containers:
       {{- end }}
       {{- with .values.drainSeconds }}
       - {name: LAKEBED_DRAIN_ON_STOP, value: {{ int . }}s}
+      {{- end }}
+      {{- with .facts.notice }}
+      - {name: LAKEBED_STOP_NOTICE, value: {{ . }}}
       {{- end }}
       {{- with .values.keptFiles }}
       - {name: LAKEBED_KEPT_FILES_BYTES, value: {{ toJson . }}}
@@ -127,7 +131,21 @@ volumes:
   - {name: files, secret: {secretName: {{ quote . }}, defaultMode: 0400}}
   {{- end }}
   {{- if $isAgent }}
+  {{- with .values.cacheVolume }}
+  {{- /* A StatefulSet's own claim would tie the pod to a zone, and no upgrade could add or resize it. */}}
+  - name: data
+    ephemeral:
+      volumeClaimTemplate:
+        spec:
+          accessModes: [ReadWriteOnce]
+          {{- with .storageClass }}
+          storageClassName: {{ quote . }}
+          {{- end }}
+          resources:
+            requests: {storage: {{ .size }}}
+  {{- else }}
   - {name: data, emptyDir: {}}
+  {{- end }}
   - {name: shm, emptyDir: {medium: Memory, sizeLimit: {{ .values.sharedMemory }}}}
   {{- else if eq .role "controller" }}
   - {name: mask, secret: {secretName: mask-wrapping-key, optional: true}}

@@ -4,7 +4,18 @@ controller: {stage: 0, port: {name: grpc, number: 7000}, admin: 7100, grace: 90,
 safekeeper: {stage: 1, port: {name: grpc, number: 7001}, admin: 7101, grace: 90, quorum: true, minReadySeconds: 30}
 pageserver: {stage: 2, port: {name: grpc, number: 7002}, admin: 7102, grace: 90}
 agent: {stage: 4, port: {name: grpc, number: 7005}, admin: 7105, grace: 630, minReadySeconds: 30}
-gateway: {stage: 3, port: {name: postgres, number: 5432}, admin: 7104, grace: 30}
+{{- /* A cloud load balancer takes minutes to add or remove a pod. */}}
+{{- $isInternal := eq .Values.gateway.service.type "ClusterIP" }}
+gateway:
+  stage: 3
+  port: {name: postgres, number: 5432}
+  admin: 7104
+  grace: 30
+  notice: {{ dig "noticeSeconds" (ternary 10 150 $isInternal) .Values.gateway | int }}s
+  minReadySeconds: {{ dig "minReadySeconds" (ternary 10 120 $isInternal) .Values.gateway | int }}
+{{- if gt (mul 2 (int .Values.gateway.noticeSeconds)) (int .Values.gateway.drainSeconds) }}
+{{- fail "gateway.noticeSeconds must be at most half of gateway.drainSeconds" }}
+{{- end }}
 {{- if .Values.lake.replicas }}
 lake: {stage: 4, admin: 7106, grace: 30}
 {{- end }}

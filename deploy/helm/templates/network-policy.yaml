@@ -17,4 +17,10 @@ spec:
             matchLabels: {kubernetes.io/metadata.name: {{ quote .Values.monitoring.namespace }}}
       ports:
         - {port: 7100, endPort: 7106}
+    {{- range .Values.gateway.service.healthCheckFrom }}
+    - from:
+        - ipBlock: {cidr: {{ quote . }}}
+      ports:
+        - port: 7104
+    {{- end }}
 {{- end }}

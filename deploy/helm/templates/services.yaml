@@ -8,7 +8,7 @@ metadata:
 spec:
   {{- if ne .Values.gateway.service.type "ClusterIP" }}
   type: {{ .Values.gateway.service.type }}
-  externalTrafficPolicy: Local            # keeps the clients' addresses, for --allow
+  externalTrafficPolicy: {{ .Values.gateway.service.externalTrafficPolicy | default "Local" }}
   {{- end }}
   selector: {app: gateway}
   ports:
