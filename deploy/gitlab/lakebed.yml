@@ -1,0 +1,68 @@
+# Keeps a database branch for each merge request; see docs/use/pull-requests.md.
+# The jobs need bash, lakebed, pull-request-branch, psql and pg_dump on PATH.
+
+.lakebed:
+  stage: test
+  rules:
+    - if: $CI_PIPELINE_SOURCE == "merge_request_event" && $CI_MERGE_REQUEST_SOURCE_PROJECT_ID == $CI_MERGE_REQUEST_PROJECT_ID
+  # A reset would end the sessions of an earlier pipeline.
+  resource_group: lakebed-pr-$CI_MERGE_REQUEST_IID
+  environment:
+    name: lakebed/pr-$CI_MERGE_REQUEST_IID
+  before_script:
+    - &credentials |
+      if [[ ${LAKEBED_CA-} ]]; then
+          LAKEBED_CREDENTIALS=$(mktemp -d)
+          export LAKEBED_CREDENTIALS
+          printf '%s\n' "$LAKEBED_CA" >"$LAKEBED_CREDENTIALS/ca.crt"
+      fi
+
+lakebed-branch:
+  extends: .lakebed
+  environment:
+    on_stop: lakebed-delete
+  # `script` runs in the same shell, so it gets DATABASE_URL and `masked` without an artifact.
+  before_script:
+    - *credentials
+    - |
+      # GitLab cannot mask a value that a job obtains. This runs a command, and hides the URL and its password in the output.
+      masked() (
+          set -o pipefail
+          secrets=("$DATABASE_URL")
+          if [[ $DATABASE_URL =~ ^[a-z]+://[^:/@]*:([^@/]+)@ ]]; then
+              secrets+=("${BASH_REMATCH[1]}" "$(printf %b "${BASH_REMATCH[1]//%/\\x}")")
+          fi
+          "$@" 2>&1 | LC_ALL=C sed -u -f <(printf '%s\n' "${secrets[@]}" | sed 's/[][\\/.*^$]/\\&/g; s|.*|s/&/[MASKED]/g|')
+      )
+      export -f masked
+    - |
+      # PR_MIGRATE is a program and not shell code, because GitLab expands other variables in it.
+      lakebed_changes=$(pull-request-branch update "$CI_MERGE_REQUEST_IID" masked "${PR_MIGRATE:-true}") || exit
+    - |
+      lakebed_branch=pr-$CI_MERGE_REQUEST_IID
+      [[ ${PR_PARENT-} != */* ]] || lakebed_branch=${PR_PARENT%%/*}/$lakebed_branch
+      DATABASE_URL=$(lakebed connection-string "$lakebed_branch" "--database=${PR_DATABASE-postgres}" ${PR_ROLE+"--role=$PR_ROLE"}) || exit
+      export DATABASE_URL
+      unset LAKEBED_TOKEN
+    - masked cat <<<"${lakebed_changes:-No schema changes.}" >schema-changes.txt
+    # The log has a size limit, and control characters could hide parts of it.
+    - head -c 100000 schema-changes.txt | tr -d '\000-\010\013-\037'
+  script:
+    - masked psql "$DATABASE_URL" -Xc 'select 1'
+  artifacts:
+    expose_as: Schema changes
+    paths: [schema-changes.txt]
+    when: always
+
+# GitLab starts this job when the merge request is merged or closed. Its Git branch may be deleted by then.
+lakebed-delete:
+  extends: .lakebed
+  needs: []
+  when: manual
+  allow_failure: true
+  variables:
+    GIT_STRATEGY: none
+  environment:
+    action: stop
+  script:
+    - pull-request-branch delete "$CI_MERGE_REQUEST_IID"
