@@ -1,7 +1,8 @@
 # shellcheck shell=bash
 # Hosts with systemd as their first process, and an S3 server, on a network without a route to the outside.
 
-# Usage: isolate PREPARE [PROGRAM]. Calls PREPARE, which may download, and then reruns the script in namespaces of its own.
+# Usage: isolate PREPARE [PROGRAM [ARGUMENT...]]
+# Calls PREPARE, which may download, and then reruns the script with the arguments in namespaces of its own.
 # Sets $repository, $cache, $work and $program. With $LAKEBED_TEST_PART, the earlier release is not built.
 isolate() {
     if [ -n "${LAKEBED_TEST_CGROUP:-}" ]; then
@@ -21,7 +22,8 @@ isolate() {
     chmod 755 "$work"
     LAKEBED_TEST_CGROUP=$(sed -n 's/^0:://p' /proc/self/cgroup)/lakebed-test-$$
     trap 'remove_cgroup "$(findmnt -nfo TARGET -t cgroup2)$LAKEBED_TEST_CGROUP"; rm -rf --one-file-system "$work"' EXIT
-    install -D --strip -t "$work/new" "$program" "$program-lake"
+    install -D --strip -t "$work/new" "$program"
+    [ ! -e "$program-lake" ] || install --strip -t "$work/new" "$program-lake"
     if [ -z "${LAKEBED_TEST_PART:-}" ]; then
         install -D --strip -t "$work/old" "$("$repository/tests/released-build" 4170961)/lakebed"
         mkdir "$work/released"
@@ -31,7 +33,7 @@ isolate() {
     # Without the caller's environment, no program finds real credentials, a proxy or another cluster.
     env -i HOME="$work" PATH="$work/new:$PATH:$cache/tools/bin" LANG=C.UTF-8 PGHOST="$work" repository="$repository" cache="$cache" \
         work="$work" LAKEBED_TEST_CGROUP="$LAKEBED_TEST_CGROUP" AWS_ACCESS_KEY_ID=dummy AWS_SECRET_ACCESS_KEY=dummydummy \
-        LAKEBED_TEST_PART="${LAKEBED_TEST_PART:-}" unshare --mount --net --pid --fork --kill-child --mount-proc "$0"
+        LAKEBED_TEST_PART="${LAKEBED_TEST_PART:-}" unshare --mount --net --pid --fork --kill-child --mount-proc "$0" "${@:3}"
     echo "ok: $(basename "$0") passed in $SECONDS s" >&2
     exit
 }
@@ -111,12 +113,28 @@ create() {
     mkfs.ext4 -q "$work/$1/disk.img" 30G >/dev/null
 }
 
+build_delay() {
+    cc -O2 -Wall -Wextra -o "$work/delay" "$repository/tests/deployment/delay.c"
+}
+
+# Usage: plug_in HOST MAC_ADDRESS. With $round_trip_us, which needs build_delay, the host's frames leave half of that late.
+plug_in() {
+    if [ "${round_trip_us:-0}" = 0 ]; then
+        ip link add "v$1" up master br0 type veth peer name eth0 address "$2" netns "$1"
+        return
+    fi
+    nice -n -20 "$work/delay" "t$1" "v$1" $((round_trip_us / 2)) &
+    disown
+    await "the link of $1" ip link set "v$1" up master br0
+    ip link set "t$1" netns "$1" name eth0 address "$2"
+}
+
 # Usage: boot HOST [OPTIONS OF systemd-nspawn]. Its disk is /var/lib/lakebed.
 boot() {
     local host=$1 address
     address=$(sed -n "s/ $host\$//p" "$work/hosts")
     ip netns add "$host"
-    ip link add "v$host" up master br0 type veth peer name eth0 address "02:00:00:00:00:${address##*.}" netns "$host"
+    plug_in "$host" "02:00:00:00:00:${address##*.}"
     printf '%s\n' "addr add $address/24 dev eth0" "link set eth0 up" "link set lo up" | ip -n "$host" -batch -
     mount -o loop "$work/$host/disk.img" "$work/$host/disk"
     mkdir -p "$cgroup/$host"

@@ -2,17 +2,6 @@
 # Sessions that must outlast an upgrade: pgbench with prepared statements over TLS, direct and pooled, at every gateway.
 # pgbench never reconnects, so a session that ends makes it report an error.
 
-give_gateways_a_certificate() {
-    local host
-    openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj /CN=gateway \
-        -addext "subjectAltName=DNS:${HOSTS// /,DNS:}" -keyout postgres.key -out "${work:?}/postgres.crt" 2>/dev/null
-    for host in $HOSTS; do
-        cp postgres.key "$work/postgres.crt" "cluster/hosts/$host/credentials/gateway"
-        printf 'tls_%s = "/etc/lakebed/credentials/gateway/postgres.%s"\n' certificate crt key key |
-            sed -i '/^\[gateway\]/r /dev/stdin' "cluster/hosts/$host/gateway.toml"
-    done
-}
-
 # Usage: has_sessions CONDITION COUNT
 has_sessions() {
     [ "$(sql -c "SELECT count(*) FROM pg_stat_activity WHERE $1")" = "$2" ]
@@ -20,7 +9,7 @@ has_sessions() {
 
 # Usage: have_committed_since TIME
 have_committed_since() {
-    [ "$(sql -c "SELECT count(DISTINCT (run, client)) FROM beats WHERE time > '$1'")" = $((2 * ${#benches[@]})) ] || [ -s "$work/sessions.log" ]
+    [ "$(sql -c "SELECT count(DISTINCT (run, client)) FROM beats WHERE time > '$1'")" = $((2 * ${#benches[@]})) ] || [ -s "${work:?}/sessions.log" ]
 }
 
 open_sessions() {

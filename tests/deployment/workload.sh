@@ -11,13 +11,18 @@ sql() {
     psql -XAtq -v ON_ERROR_STOP=1 "$(database)" "$@"
 }
 
-# Usage: start_load FILE. The file has the output of `lakebed endpoint password`.
-start_load() {
+# Usage: create_tables FILE SCALE. The file has the output of `lakebed endpoint password`.
+create_tables() {
     password=$(sed -n 's,.*postgresql://postgres:\([^@]*\)@.*,\1,p' "$1" | tail -n 1)
-    load=$(mktemp -d "${work:?}/load-XXXX")
     await "the first connection" sql -c 'SELECT 1'
-    pgbench -iq "$(database)"
+    pgbench -iq -s "$2" "$(database)"
     sql -c 'CREATE TABLE commits (run int, client int, number int)'
+}
+
+# Usage: start_load FILE, as for create_tables.
+start_load() {
+    create_tables "$1" 1
+    load=$(mktemp -d "${work:?}/load-XXXX")
     pgbench --show-script=tpcb-like 2>&1 | sed 's/^END;/\\set n :n + 1\nINSERT INTO commits VALUES (:run, :client_id, :n);\n&/' >"$load/script"
     for ((run = 1; ; run++)); do
         [ ! -e "$load/stop" ] || break
@@ -38,14 +43,19 @@ has_acknowledged_run_after() {
 
 # Waits for commits of a new connection, then checks all.
 check_load() {
-    local result
     await "new commits" has_acknowledged_run_after "$(($(acknowledged | cut -d, -f1 | sort -n | tail -n 1) + 1))"
     acknowledged >"$load/expected"
+    check_commits "$load/expected"
+}
+
+# Usage: check_commits FILE. The file has the acknowledged rows of `commits`, as CSV.
+check_commits() {
+    local result
     result=$(sql -c 'CREATE TEMP TABLE expected (LIKE commits)' -c '\copy expected FROM pstdin CSV' -c '
         SELECT count(*), (SELECT sum(abalance) FROM pgbench_accounts) - (SELECT sum(delta) FROM pgbench_history)
-        FROM (TABLE expected EXCEPT TABLE commits) lost' <"$load/expected")
+        FROM (TABLE expected EXCEPT TABLE commits) lost' <"$1")
     [ "$result" = '0|0' ] || fail "lost commits and the error in the balances are $result"
-    step "all $(wc -l <"$load/expected") acknowledged commits exist"
+    step "all $(wc -l <"$1") acknowledged commits exist"
 }
 
 stop_load() {
