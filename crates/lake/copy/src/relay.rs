@@ -5,20 +5,18 @@
 
 use std::io;
 
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
 use bytes::BytesMut;
 use lakebed_lake_job::{APPLICATION, OPTIONS, Postgres};
+use lakebed_pgcopy::relay::read_startup;
 use postgres_protocol::message::frontend;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, BufWriter};
 use tokio::net::{UnixListener, UnixStream};
 
 use crate::failure::Failure;
 
-/// Postgres's own limit.
-const MAX_STARTUP_BYTES: u32 = 10_000;
 /// The code and the message are at the start of an error.
 const MAX_ERROR_BYTES: u64 = 64 << 10;
-const PROTOCOL_3: u32 = 3 << 16;
 
 /// Serves one connection at a time, and returns only an error.
 pub(crate) async fn serve(
@@ -44,13 +42,7 @@ async fn connection(
     database: &str,
     failure: &mut Option<Failure>,
 ) -> anyhow::Result<()> {
-    let (length, version) = (client.read_u32().await?, client.read_u32().await?);
-    ensure!(
-        (8..=MAX_STARTUP_BYTES).contains(&length) && version == PROTOCOL_3,
-        "the program did not begin with protocol 3.0"
-    );
-    client.read_exact(&mut vec![0; length as usize - 8]).await?;
-
+    read_startup(&mut client).await?;
     let mut link = postgres
         .connect(true)
         .await?

@@ -10,12 +10,12 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, ensure};
 use bytes::BytesMut;
+use lakebed_pgcopy::relay::read_startup;
 use lakebed_pgtls::connection::Socket;
-use lakebed_pgwire::startup::Request;
 use lakebed_pgwire::{ServerError, reply};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncWriteExt;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::JoinSet;
 use tokio_util::task::AbortOnDropHandle;
@@ -28,8 +28,6 @@ use crate::subscription;
 
 /// It only names the socket.
 pub(crate) const PORT: u16 = 1;
-/// Postgres's own limit.
-const MAX_STARTUP_BYTES: usize = 10_000;
 pub(crate) const BUFFER_BYTES: usize = 64 << 10;
 
 /// A value in a connection string.
@@ -161,14 +159,7 @@ async fn open(
     client: &mut impl Socket,
     is_replication: bool,
 ) -> anyhow::Result<Box<dyn Socket>> {
-    let mut input = BytesMut::new();
-    let startup = loop {
-        match Request::split(&mut input, MAX_STARTUP_BYTES)? {
-            Some(Request::Session(startup)) => break startup,
-            Some(_) => bail!("the relay only opens sessions"),
-            None => ensure!(client.read_buf(&mut input).await? > 0, "the client has left"),
-        }
-    };
+    let startup = read_startup(client).await?;
     let get = |name| std::str::from_utf8(startup.get(name)?).ok();
     let mut parameters: Vec<_> = ["database", "client_encoding"]
         .into_iter()

@@ -3,5 +3,6 @@
 
 pub mod cluster;
 pub mod program;
+pub mod relay;
 pub mod sequences;
 pub mod toc;
