@@ -192,6 +192,7 @@ fn a_synced_table_is_managed_over_http_and_follows_its_branch() {
             ),
         ),
         (422, new("copy", json!({ "policy": "[tables" }))),
+        (422, new("copy", json!({ "schema_only": false }))),
         (409, new("copy", json!({ "policy": POLICY, "into": "acme" }))),
         (422, json!({ "name": "none", "tenant": "acme" })),
     ] {
@@ -248,6 +249,14 @@ fn a_synced_table_is_managed_over_http_and_follows_its_branch() {
     };
     api.expect(422, "POST /v1/lake/jobs", large("x"));
     api.expect(201, "POST /v1/lake/jobs", large(""));
+
+    cluster.run(&words("lake copy ci --branch=acme/main --schema-only"));
+    let copy = json!({ "name": "ci-http", "tenant": "acme", "copy": { "schema_only": true } });
+    api.expect(201, "POST /v1/lake/jobs", copy);
+    for job in ["ci", "ci-http"] {
+        let stored = api.get(&format!("/v1/lake/jobs/{job}/policy"));
+        assert_eq!(stored["text"], "version = 2\nschema_only = true\n");
+    }
 }
 
 /// Takes a copy up to its publication.

@@ -16,6 +16,6 @@ mod types;
 
 pub use key::{MaskKey, permuted_range};
 pub use mask::{MalformedValue, Mask, Rule};
-pub use parse::{MAX_POLICY_BYTES, ParseError};
+pub use parse::{MAX_POLICY_BYTES, ParseError, schema_only};
 pub use policy::{COLUMNS_SQL, Column, ColumnRule, Policy, Table, TableRules};
 pub use refusal::{Refusal, starter};

@@ -1,4 +1,6 @@
 //! Reads a policy file. Anything unexpected is an error, because a misspelt rule that is ignored would leak data.
+//!
+//! Version 1 is the default. Version 2 adds `schema_only`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -55,8 +57,36 @@ struct Reader {
     entries: BTreeMap<Scope, Entry>,
 }
 
-/// The entries, and the names under `databases`.
-pub(crate) fn entries(text: &str) -> Result<(BTreeMap<Scope, Entry>, BTreeSet<String>), ParseError> {
+/// The contents of a policy file.
+pub(crate) struct File {
+    pub(crate) entries: BTreeMap<Scope, Entry>,
+    /// The names under `databases`.
+    pub(crate) databases: BTreeSet<String>,
+    pub(crate) is_schema_only: bool,
+    version_line: Option<usize>,
+}
+
+/// The text of a policy with the same rules, under which every other table is empty. `text` may be empty.
+///
+/// # Errors
+/// The first mistake in `text`, or the result is too large.
+pub fn schema_only(text: &str) -> Result<String, ParseError> {
+    let given = file(text)?;
+    if given.is_schema_only {
+        return Ok(text.to_owned());
+    }
+    let mut result = "version = 2\nschema_only = true\n".to_owned();
+    let lines = text.trim_start_matches('\u{feff}').split_inclusive('\n');
+    for (index, line) in lines.enumerate() {
+        if given.version_line != Some(index + 1) {
+            result.push_str(line);
+        }
+    }
+    file(&result)?;
+    Ok(result)
+}
+
+pub(crate) fn file(text: &str) -> Result<File, ParseError> {
     if text.len() > MAX_POLICY_BYTES {
         return Err(ParseError::TooLarge(text.len()));
     }
@@ -71,10 +101,15 @@ pub(crate) fn entries(text: &str) -> Result<(BTreeMap<Scope, Entry>, BTreeSet<St
         message: error.message().to_owned(),
     })?;
     let mut databases = BTreeSet::new();
+    let (mut version_line, mut is_version_2, mut schema_only) = (None, false, None);
     for item in reader.items(document.get_ref()) {
         match (item.key, item.value) {
-            ("version", DeValue::Integer(version)) if version.as_str() == "1" => {}
-            ("version", _) => return item.error("this release reads only version = 1"),
+            ("version", DeValue::Integer(version)) if matches!(version.as_str(), "1" | "2") => {
+                (version_line, is_version_2) = (Some(item.line), version.as_str() == "2");
+            }
+            ("version", _) => return item.error("this release reads only version = 1 or 2"),
+            ("schema_only", DeValue::Boolean(true)) => schema_only = Some(item),
+            ("schema_only", _) => return item.error("schema_only can only be true; otherwise omit it"),
             ("tables", _) => reader.tables(None, &item)?,
             ("databases", _) => {
                 for database in reader.children(&item)? {
@@ -87,10 +122,18 @@ pub(crate) fn entries(text: &str) -> Result<(BTreeMap<Scope, Entry>, BTreeSet<St
                     }
                 }
             }
-            _ => return item.unknown("tables, databases or version"),
+            _ => return item.unknown("tables, databases, schema_only or version"),
         }
     }
-    Ok((reader.entries, databases))
+    if !is_version_2 && let Some(item) = &schema_only {
+        return item.error("schema_only needs version = 2");
+    }
+    Ok(File {
+        entries: reader.entries,
+        databases,
+        is_schema_only: schema_only.is_some(),
+        version_line,
+    })
 }
 
 impl Reader {

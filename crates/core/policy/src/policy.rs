@@ -109,11 +109,19 @@ pub(crate) struct Entry {
     pub(crate) columns: Columns,
 }
 
+/// Applies to the tables that a schema-only policy does not name.
+static EMPTY_TABLE: Entry = Entry {
+    line: 0,
+    filter: None,
+    columns: Columns::NoRows,
+};
+
 /// A policy file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Policy {
     entries: BTreeMap<Scope, Entry>,
     databases: BTreeSet<String>,
+    is_schema_only: bool,
     sha256: String,
 }
 
@@ -123,10 +131,11 @@ impl Policy {
     /// # Errors
     /// The first mistake in it.
     pub fn parse(text: &str) -> Result<Policy, ParseError> {
-        let (entries, databases) = parse::entries(text)?;
+        let file = parse::file(text)?;
         Ok(Policy {
-            entries,
-            databases,
+            entries: file.entries,
+            databases: file.databases,
+            is_schema_only: file.is_schema_only,
             sha256: hex(&Sha256::digest(text)),
         })
     }
@@ -134,6 +143,11 @@ impl Policy {
     /// What `sha256sum` prints for the file. It identifies the policy without quoting its filters.
     pub fn sha256(&self) -> &str {
         &self.sha256
+    }
+
+    /// Whether a table without rules is empty, instead of being refused.
+    pub fn is_schema_only(&self) -> bool {
+        self.is_schema_only
     }
 
     /// Whether the policy has rules for a table.
@@ -243,9 +257,13 @@ impl Policy {
             columns: Vec::new(),
         };
         let database_shown = has_databases.then_some(database);
-        let Some((scope, entry)) = self.entry(database, table) else {
-            refusal.add_table(database_shown, table, columns);
-            return rules;
+        let (entry_database, entry) = match self.entry(database, table) {
+            Some((scope, entry)) => (scope.0.as_deref(), entry),
+            None if self.is_schema_only => (None, &EMPTY_TABLE),
+            None => {
+                refusal.add_table(database_shown, table, columns);
+                return rules;
+            }
         };
         rules.has_rows = entry.columns != Columns::NoRows;
         rules.filter = if rules.has_rows {
@@ -274,7 +292,7 @@ impl Policy {
             }
         }
         if !unclassified.is_empty() {
-            refusal.add_columns(scope.0.as_deref(), table, &unclassified);
+            refusal.add_columns(entry_database, table, &unclassified);
         }
         rules
     }

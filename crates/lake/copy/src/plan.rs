@@ -21,6 +21,7 @@ pub(crate) struct DatabasePlan {
     pub(crate) synced: Vec<(u32, String)>,
     /// It is on a logical follower, so its sequences may be behind its rows.
     pub(crate) is_followed: bool,
+    pub(crate) is_schema_only: bool,
 }
 
 pub(crate) struct TablePlan {
@@ -117,6 +118,7 @@ pub(crate) async fn make(
         let tables = catalog.relations.into_iter().zip(rules.by_ref());
         let plan = DatabasePlan {
             is_followed,
+            is_schema_only: policy.is_schema_only(),
             name: database.name,
             transfer_encoding: if database.is_sql_ascii {
                 "SQL_ASCII"
@@ -129,6 +131,9 @@ pub(crate) async fn make(
             synced: catalog.synced,
         };
         let mut problems = conflicts(&plan, &catalog.references, policy);
+        if plan.is_schema_only {
+            problems.extend(dangling_references(&plan, &catalog.references));
+        }
         problems.extend(invalid_sql(source, &plan).await?);
         for problem in problems {
             refusal.add(format!("in database {:?}, {problem}", plan.name));
@@ -192,6 +197,33 @@ fn conflicts(plan: &DatabasePlan, references: &[Reference], policy: &Policy) -> 
         {
             problems.push(format!(
                 "foreign key {constraint:?} needs the same mask on {from} and {to}"
+            ));
+        }
+    }
+    problems
+}
+
+/// Foreign keys from a table with rows to an empty one. The rows are ignored, so that a new one cannot fail a renewal.
+fn dangling_references(plan: &DatabasePlan, references: &[Reference]) -> Vec<String> {
+    let tables = plan.by_oid();
+    let mut problems = Vec::new();
+    for key in references.chunk_by(|a, b| a.constraint == b.constraint && a.from.0 == b.from.0) {
+        let Reference { constraint, from, to } = &key[0];
+        let (Some(from), Some(to)) = (tables.get(&from.0), tables.get(&to.0)) else {
+            continue;
+        };
+        // An extension's script creates the rows outside its condition.
+        let is_empty = !to.rules.has_rows && to.relation.condition.is_none();
+        // A generated column has no mask, and may become null.
+        let has_values = key.iter().all(|pair| {
+            let mask = from.rules.mask(&pair.from.1);
+            mask.is_some_and(|mask| *mask.rule() != Rule::Null)
+        });
+        if from.rules.has_rows && has_values && is_empty {
+            problems.push(format!(
+                "foreign key {constraint:?} of {} refers to {}, which would be empty; \
+                 keep that table's rows too, or give the referring columns the rule \"null\"",
+                from.relation.name, to.relation.name
             ));
         }
     }

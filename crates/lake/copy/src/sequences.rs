@@ -3,6 +3,9 @@
 //! The catalog does not record a call of `nextval` in an application or a trigger. A permuted key that its own sequence
 //! does not account for may therefore come from any sequence without a known use, that a function may store there,
 //! or that feeds another permuted column.
+//!
+//! A position shows how many rows a table has had. A schema-only copy therefore takes it from the source only if all the
+//! sequence's tables keep their rows.
 
 use std::collections::HashMap;
 
@@ -56,7 +59,7 @@ struct Sequence<'a> {
     /// The furthest `last` that its type allows.
     type_limit: i64,
     cycles: bool,
-    /// Its position in the source.
+    /// Its position in the source, or in the copy if it restarts.
     value: i64,
     is_called: bool,
     columns: Vec<Column<'a>>,
@@ -287,16 +290,21 @@ async fn read<'a>(
         if !exists(writer, &name).await? {
             continue;
         }
-        let position = format!("select last_value, is_called from {name}");
-        let position = reader.query_one(&position, &[]).await.map_err(over_rows)?;
         let (first, last, limit) = match increment > 0 {
             true => (row.get(3), row.get(4), i64::MAX),
             false => (row.get(4), row.get(3), i64::MIN),
         };
-        let columns = row
+        let columns: Vec<Column<'a>> = row
             .get::<_, Vec<u32>>(7)
             .into_iter()
-            .zip(row.get::<_, Vec<String>>(8));
+            .zip(row.get::<_, Vec<String>>(8))
+            .filter_map(|(oid, column)| Some((*tables.get(&oid)?, column)))
+            .collect();
+        let restarts = plan.is_schema_only
+            && (columns.is_empty() || columns.iter().any(|(table, _)| !table.rules.has_rows));
+        let origin = if restarts { writer } else { reader };
+        let position = format!("select last_value, is_called from {name}");
+        let position = origin.query_one(&position, &[]).await.map_err(over_rows)?;
         let mut sequence = Sequence {
             name,
             start: row.get(1),
@@ -308,15 +316,13 @@ async fn read<'a>(
             value: position.get(0),
             is_called: position.get(1),
             targets: row.get(9),
-            columns: columns
-                .filter_map(|(oid, column)| Some((*tables.get(&oid)?, column)))
-                .collect(),
+            columns,
         };
         let feeds_numbers: bool = row.get(10);
-        if plan.is_followed && feeds_numbers && !sequence.cycles {
+        if (plan.is_followed || restarts) && feeds_numbers && !sequence.cycles {
             let found = &sequence;
             let farthest = |bound| async move {
-                let key = furthest_key(reader, &found.columns, first, bound).await?;
+                let key = furthest_key(origin, &found.columns, first, bound).await?;
                 anyhow::Ok(key.filter(|key| found.reaches(*key, found.value)))
             };
             let (passed, is_behind) = pass_rows(found.value, &row.get::<_, Vec<i64>>(11), farthest).await?;

@@ -38,13 +38,17 @@ pub enum LakeCommand {
     /// Copy a branch into a new tenant, through a policy of masks and row filters.
     #[command(after_help = examples(&[
         "lake copy staging --branch acme/main --policy policy.toml --wait",
+        "lake copy ci --branch acme/main --schema-only --wait",
     ]))]
     Copy {
         #[command(flatten)]
         job: NewLakeJob,
         /// File with the column masks and row filters.
-        #[arg(long, value_name = "FILE")]
-        policy: PathBuf,
+        #[arg(long, value_name = "FILE", required_unless_present = "schema_only")]
+        policy: Option<PathBuf>,
+        /// Leave every table empty, except those that --policy has rules for.
+        #[arg(long)]
+        schema_only: bool,
         /// Name of the new tenant. Default: the job's name.
         #[arg(long, value_name = "TENANT")]
         into: Option<String>,

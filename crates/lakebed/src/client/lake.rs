@@ -36,12 +36,21 @@ pub async fn run(command: LakeCommand, as_json: bool) -> anyhow::Result<()> {
         LakeCommand::Copy {
             job,
             policy,
+            schema_only,
             into,
             every,
         } => {
+            let mut policy = policy
+                .as_deref()
+                .map(spec::policy)
+                .transpose()?
+                .unwrap_or_default();
+            if schema_only {
+                policy = lakebed_policy::schema_only(&policy)?;
+            }
             let copy = CopySpec {
                 tenant: into.unwrap_or_else(|| job.name.clone()),
-                policy: spec::policy(&policy)?,
+                policy,
             };
             let mut definition = Definition::new(Spec::Copy(copy), Options::default());
             definition.options.every_seconds = every;

@@ -5,3 +5,4 @@ mod common;
 mod contents;
 mod policy;
 mod refusals;
+mod schema_only;

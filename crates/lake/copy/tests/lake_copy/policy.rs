@@ -4,7 +4,8 @@ use std::collections::HashSet;
 
 use lakebed_lake_spec::TableName;
 use lakebed_policy::{
-    Column, MAX_POLICY_BYTES, MalformedValue, Mask, MaskKey, ParseError, Policy, Rule, Table, starter,
+    Column, MAX_POLICY_BYTES, MalformedValue, Mask, MaskKey, ParseError, Policy, Rule, Table, schema_only,
+    starter,
 };
 
 const GOLDEN: &str = include_str!("golden/policy-v1.toml");
@@ -139,7 +140,9 @@ fn the_first_format_reads_the_same_from_any_editor() {
 fn mistakes_name_their_line() {
     let cases = [
         ("[table.public.t]", 1, "unknown key \"table\""),
-        ("version = 2", 1, "only version = 1"),
+        ("version = 3", 1, "only version = 1 or 2"),
+        ("schema_only = true", 1, "needs version = 2"),
+        ("version = 2\nschema_only = false", 2, "can only be true"),
         ("[tables.t]\ncolumns = 'keep'", 2, "[tables.SCHEMA.TABLE]"),
         ("[tables.'public.t']", 1, "[tables.SCHEMA.TABLE]"),
         (
@@ -346,4 +349,31 @@ fn the_databases_that_a_policy_names_are_listed() {
             ("b".to_owned(), Vec::new())
         ]
     );
+}
+
+#[test]
+fn a_schema_only_policy_empties_the_tables_that_it_does_not_name() {
+    let golden = include_str!("golden/policy-v2.toml");
+    let kept = "[tables.public.migrations]\ncolumns = \"keep\"\n";
+    for start in ["", "version = 2\n", "\u{feff}'version' = 1 # old\r\n"] {
+        assert_eq!(schema_only(&format!("{start}{kept}")).unwrap(), golden);
+    }
+    assert_eq!(schema_only(golden).unwrap(), golden);
+    let largest = " ".repeat(MAX_POLICY_BYTES);
+    assert!(matches!(schema_only(&largest), Err(ParseError::TooLarge(_))));
+
+    let tables = [table("d", "migrations", &[("id", "integer")]), users("d")];
+    let has_rows = |text: &str| {
+        let rules = Policy::parse(text).unwrap().tables(&tables).ok()?;
+        Some([rules[0].has_rows, rules[1].has_rows])
+    };
+    assert_eq!(has_rows(golden), Some([true, false]));
+    assert_eq!(has_rows(&schema_only("").unwrap()), Some([false, false]));
+    for refused in [
+        golden.replace("schema_only = true", ""),
+        golden.replace("migrations", "misspelt"),
+        golden.replace("\"keep\"", "{}"),
+    ] {
+        assert_eq!(has_rows(&refused), None, "{refused}");
+    }
 }

@@ -94,8 +94,10 @@ struct NewSync {
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct NewCopy {
-    /// The text of a policy file.
-    policy: String,
+    /// The text of a policy file. Required without `schema_only`.
+    policy: Option<String>,
+    /// Leave every table empty, except those that `policy` has rules for.
+    schema_only: Option<bool>,
     /// Name of the new tenant. Default: the job's name.
     into: Option<NewName>,
     /// Renew the tenant's branch `main` this often.
@@ -178,10 +180,7 @@ impl NewLakeJob {
         let spec = match (self.export, self.sync, self.copy) {
             (Some(export), None, None) => Spec::Export(export.into_spec()?),
             (None, Some(sync), None) => Spec::Sync(sync.into_spec(&name)?),
-            (None, None, Some(copy)) => Spec::Copy(CopySpec {
-                tenant: copy.into.map_or_else(|| name.clone(), String::from),
-                policy: copy.policy,
-            }),
+            (None, None, Some(copy)) => Spec::Copy(copy.into_spec(&name)?),
             _ => {
                 return Err(Problem::invalid(
                     "give exactly one of `export`, `sync` and `copy`",
@@ -249,6 +248,21 @@ impl NewSync {
             },
             primary_key: self.primary_key.unwrap_or_default(),
             poll_interval_ms: self.poll_interval_ms.unwrap_or(defaults::POLL_INTERVAL_MS),
+        })
+    }
+}
+
+impl NewCopy {
+    fn into_spec(self, job: &str) -> Result<CopySpec, Problem> {
+        let policy = match (self.policy, self.schema_only) {
+            (policy, Some(true)) => lakebed_policy::schema_only(&policy.unwrap_or_default())
+                .map_err(|error| Problem::invalid(error.to_string()))?,
+            (Some(policy), _) => policy,
+            (None, _) => return Err(Problem::invalid("a copy needs `policy`, `schema_only` or both")),
+        };
+        Ok(CopySpec {
+            tenant: self.into.map_or_else(|| job.to_owned(), String::from),
+            policy,
         })
     }
 }
