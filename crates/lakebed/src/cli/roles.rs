@@ -23,6 +23,10 @@ pub struct GatewayArgs {
     /// At a stop, fail /readyz and close each session between transactions, for at most this long.
     #[arg(long, default_value = "0", value_name = "DURATION", value_parser = input::seconds, env = "LAKEBED_DRAIN_ON_STOP")]
     pub drain_on_stop: u64,
+    /// Accept logins for this long into --drain-on-stop, so that load balancers notice; at most half of it. Default: a
+    /// sixth, from 10s to 150s.
+    #[arg(long, value_name = "DURATION", value_parser = input::seconds, env = "LAKEBED_STOP_NOTICE")]
+    pub stop_notice: Option<u64>,
 }
 
 #[derive(Debug, Args)]

@@ -106,6 +106,7 @@ pub async fn run(args: GatewayArgs) -> anyhow::Result<()> {
     let (mut launch, mut registry) = (Launch::default(), Registry::default());
     (launch.options, launch.listener) = (options, Some(sockets.clients));
     launch.drain_on_stop = Duration::from_secs(args.drain_on_stop);
+    launch.stop_notice = args.stop_notice.map(Duration::from_secs);
     let gateway = Gateway::launch(config, launch, node, controllers, &mut registry, shutdown).await?;
     let admission = Admission::default();
     match args.take_over {
@@ -119,7 +120,7 @@ pub async fn run(args: GatewayArgs) -> anyhow::Result<()> {
     // It stays ready without controllers: a load balancer must not drop every gateway during their outage.
     let source = (move || Health::from(health.problem()), move || status.status())
         .with_readiness(move || Health::from(admission.problem().or_else(|| ready.unready())));
-    let server = AdminServer::new(source, registry).with_process(process);
+    let server = gateway.behind_proxies(AdminServer::new(source, registry).with_process(process));
     let listener = TcpListener::from_std(sockets.admin)?;
     let (address, admin, replaced) = (gateway.address(), listener.local_addr()?, gateway.replaced());
     let on_ready = move || {

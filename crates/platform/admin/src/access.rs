@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use axum::extract::connect_info::Connected;
 use axum::extract::{ConnectInfo, Request};
@@ -11,27 +12,54 @@ use axum::response::Response;
 use axum::serve::IncomingStream;
 use lakebed_auth::{Role, Target};
 use lakebed_transport::{Peer, Socket};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
 
 use crate::error::{ApiError, ErrorCode};
+use crate::preamble;
+
+/// Connections that may still send a preamble; further ones are closed.
+const MAX_OPENING: usize = 256;
+const OPENING_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The connection of a request: its `ConnectInfo`.
 #[derive(Clone, Debug)]
 pub struct Client(pub Peer);
 
-pub(crate) struct Listener(pub lakebed_transport::Listener);
+pub(crate) struct Listener {
+    pub port: lakebed_transport::Listener,
+    pub preamble: Option<preamble::Reader>,
+    /// Tasks, so that a slow preamble delays no other connection.
+    pub opening: JoinSet<io::Result<Socket>>,
+}
 
 impl axum::serve::Listener for Listener {
     type Io = Socket;
     type Addr = SocketAddr;
 
     async fn accept(&mut self) -> (Socket, SocketAddr) {
-        let socket = self.0.accept().await;
+        let socket = loop {
+            let socket = tokio::select! {
+                socket = self.port.accept() => socket,
+                Some(opened) = self.opening.join_next() => match opened {
+                    Ok(Ok(socket)) => break socket,
+                    _ => continue,
+                },
+            };
+            let Some(reader) = self.preamble.clone().filter(|_| !socket.peer().has_tls()) else {
+                break socket;
+            };
+            if self.opening.len() < MAX_OPENING {
+                let opening = timeout(OPENING_TIMEOUT, preamble::skip(socket, reader));
+                self.opening.spawn(async move { opening.await? });
+            }
+        };
         let address = socket.peer().address;
         (socket, address)
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.0.local_addr()
+        self.port.local_addr()
     }
 }
 

@@ -22,6 +22,7 @@ mod access;
 pub mod error;
 pub mod hosts;
 pub mod metrics;
+mod preamble;
 pub mod server;
 pub mod signals;
 pub mod telemetry;

@@ -14,13 +14,15 @@ use axum::{Json, Router, middleware};
 use lakebed_transport::{Protocol, Security};
 use prometheus_client::registry::Registry;
 use serde::Deserialize;
-use tokio::net::{TcpListener, UnixListener};
+use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::access::{Client, Listener, authorize, check};
 use crate::error::{ApiError, ErrorCode};
 use crate::metrics::{Samples, process, render};
+use crate::preamble;
 use crate::vitals::Process;
 
 /// How long requests under way may take once shutdown began, in milliseconds.
@@ -113,6 +115,7 @@ pub struct AdminServer {
     shared: Shared,
     more: Router,
     guarded: Router,
+    preamble: Option<preamble::Reader>,
 }
 
 struct Shared {
@@ -164,6 +167,7 @@ impl AdminServer {
             },
             more: Router::new(),
             guarded: Router::new(),
+            preamble: None,
         }
     }
 
@@ -193,6 +197,18 @@ impl AdminServer {
             guarded: self.guarded.merge(more),
             ..self
         }
+    }
+
+    /// Lets `read` consume what a load balancer sends before HTTP or TLS. It returns the stream if there was such a
+    /// preamble. An error closes the connection.
+    #[must_use]
+    pub fn with_preamble<F>(mut self, read: impl Fn(TcpStream) -> F + Send + Sync + 'static) -> AdminServer
+    where
+        F: Future<Output = io::Result<Option<TcpStream>>> + Send + 'static,
+    {
+        let reader: preamble::Reader = Arc::new(move |stream| Box::pin(read(stream)));
+        self.preamble = Some(reader);
+        self
     }
 
     /// Serves every caller that can reach the socket, without the guarded routes.
@@ -227,7 +243,11 @@ impl AdminServer {
             }
         };
         let serving = axum::serve(
-            Listener(lakebed_transport::Listener::new(listener, Protocol::Http)),
+            Listener {
+                port: lakebed_transport::Listener::new(listener, Protocol::Http),
+                preamble: self.preamble,
+                opening: JoinSet::new(),
+            },
             router.into_make_service_with_connect_info::<Client>(),
         )
         .with_graceful_shutdown(async move { shutdown.cancelled().await });

@@ -326,7 +326,10 @@ impl Security {
     }
 
     /// Takes a new connection through its handshake. The caller limits the time.
-    pub(crate) async fn accept(
+    ///
+    /// # Errors
+    /// The handshake fails.
+    pub async fn accept(
         self: Arc<Self>,
         tcp: TcpStream,
         address: SocketAddr,

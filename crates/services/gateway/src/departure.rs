@@ -6,8 +6,9 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// Time for load balancers to notice that `/readyz` fails. It is at most half of a drain.
-const NOTICE_TIME: Duration = Duration::from_secs(10);
+/// The range of the default notice. Cloud load balancers need from half a minute to two minutes.
+const MIN_NOTICE: Duration = Duration::from_secs(10);
+const MAX_NOTICE: Duration = Duration::from_secs(150);
 /// Time for open transactions after `drain_timeout_s`.
 const TRANSACTION_TIME: Duration = Duration::from_secs(300);
 /// Time for the admin requests that a replaced process has accepted.
@@ -21,6 +22,8 @@ pub struct Departure {
     pub announced: CancellationToken,
     /// Logins are refused, and each session ends between two transactions.
     pub closing: CancellationToken,
+    /// Time for load balancers to notice that `/readyz` fails. It is at most half of a drain.
+    pub notice: Option<Duration>,
 }
 
 impl Departure {
@@ -49,7 +52,8 @@ impl Departure {
         let stop = async {
             self.announced.cancelled().await;
             if !on_stop.is_zero() {
-                let notice = NOTICE_TIME.min(on_stop / 2);
+                let default = (on_stop / 6).clamp(MIN_NOTICE, MAX_NOTICE);
+                let notice = self.notice.unwrap_or(default).min(on_stop / 2);
                 self.replaced.run_until_cancelled(sleep(notice)).await;
                 close(on_stop - notice).await;
             }
@@ -68,6 +72,30 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stopping_gateway_accepts_logins_during_its_notice() {
+        for (drain, notice, expected) in [
+            (30, None, 10),
+            (300, None, 50),
+            (3600, None, 150),
+            (300, Some(0), 0),
+            (300, Some(120), 120),
+            (300, Some(999), 150),
+        ] {
+            let departure = Departure {
+                notice: notice.map(Duration::from_secs),
+                ..Departure::default()
+            };
+            let (connections, drain, began) =
+                (TaskTracker::new(), Duration::from_secs(drain), Instant::now());
+            departure.announced.cancel();
+            tokio::join!(departure.run(&connections, Duration::ZERO, drain), async {
+                departure.closing.cancelled().await;
+                assert_eq!(began.elapsed().as_secs(), expected);
+            });
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_process_exits_with_its_last_session_or_at_its_limit() {

@@ -2,7 +2,10 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
 
+use lakebed_admin::AdminServer;
 use ppp::{v1, v2};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::net::TcpStream;
@@ -13,6 +16,8 @@ use crate::refusal::{Reason, Refusal};
 const MAX_TEXT_BYTES: usize = 107;
 /// The fixed part of a binary header, which ends with the length of the rest.
 const BINARY_PREFIX_BYTES: usize = 16;
+/// A peek does not wait for a second byte.
+const PEEK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Where a connection comes from.
 #[derive(Clone, Copy)]
@@ -82,6 +87,33 @@ impl Origin {
     }
 }
 
+/// Lets `proxies` send a header to the admin port, as some load balancers do with health checks.
+pub fn accept_on_admin_port(server: AdminServer, proxies: &[String]) -> AdminServer {
+    if proxies.is_empty() {
+        return server;
+    }
+    let proxies: Arc<[String]> = proxies.into();
+    server.with_preamble(move |stream| discard_header(stream, proxies.clone()))
+}
+
+async fn discard_header(mut stream: TcpStream, proxies: Arc<[String]>) -> io::Result<Option<TcpStream>> {
+    if !is_allowed(&proxies, stream.peer_addr()?.ip().to_canonical()) {
+        return Ok(None);
+    }
+    let mut start = [0; 2];
+    loop {
+        let length = stream.peek(&mut start).await?;
+        match &start[..length] {
+            // It may be a POST.
+            [b'P'] => tokio::time::sleep(PEEK_INTERVAL).await,
+            [b'P', b'R'] | [b'\r', ..] => break,
+            _ => return Ok(None),
+        }
+    }
+    parse(&read(&mut stream).await?).map_err(io::Error::other)?;
+    Ok(Some(stream))
+}
+
 /// Reads no byte beyond the header, because TLS may follow.
 async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
     let mut header = vec![0; v2::PROTOCOL_PREFIX.len()];
@@ -122,7 +154,48 @@ fn parse(header: &[u8]) -> anyhow::Result<Option<SocketAddr>> {
 
 #[cfg(test)]
 mod tests {
+    use lakebed_admin::Health;
+    use prometheus_client::registry::Registry;
+    use tokio::io::AsyncWriteExt;
+    use tokio::net::TcpListener;
+    use tokio_util::sync::CancellationToken;
+
     use super::*;
+
+    #[tokio::test]
+    async fn the_admin_port_takes_an_optional_header_from_a_trusted_proxy() {
+        let text = "PROXY TCP4 192.0.2.1 10.0.0.1 7 7104\r\nGET";
+        for (proxies, start, status) in [
+            ("127.0.0.1", text, Some("200")),
+            ("127.0.0.1", "\r\n\r\n\0\r\nQUIT\n\x20\0\0\0GET", Some("200")),
+            ("127.0.0.1", "GET", Some("200")),
+            ("127.0.0.1", "POST", Some("405")),
+            ("127.0.0.1", "PROXY TCP4 nonsense\r\nGET", None),
+            ("10.0.0.0/8", "GET", Some("200")),
+            ("10.0.0.0/8", text, Some("400")),
+            ("", text, Some("400")),
+        ] {
+            let proxies: Vec<String> = proxies.split_whitespace().map(str::to_owned).collect();
+            let server = AdminServer::new((|| Health::Ok, || serde_json::Value::Null), Registry::default());
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let address = listener.local_addr().unwrap();
+            tokio::spawn(accept_on_admin_port(server, &proxies).serve(listener, CancellationToken::new()));
+            let request = format!("{start} /readyz HTTP/1.0\r\n\r\n");
+            let (first, rest) = request.as_bytes().split_at(1);
+            // This connection stalls until another has been served.
+            let mut slow = TcpStream::connect(address).await.unwrap();
+            slow.write_all(first).await.unwrap();
+            let fast = TcpStream::connect(address).await.unwrap();
+            for (mut stream, bytes) in [(fast, request.as_bytes()), (slow, rest)] {
+                stream.write_all(bytes).await.unwrap();
+                let mut response = Vec::new();
+                // A refusal may end with a reset.
+                let _ = stream.read_to_end(&mut response).await;
+                let response = String::from_utf8(response).unwrap();
+                assert_eq!(response.split(' ').nth(1), status, "{start:?} with {proxies:?}");
+            }
+        }
+    }
 
     #[tokio::test]
     async fn a_header_is_read_exactly_and_no_corruption_panics() {

@@ -11,6 +11,7 @@ use anyhow::Context;
 use bytes::BytesMut;
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use lakebed_admin::AdminServer;
 use lakebed_control_client::health::Checks;
 use lakebed_pgwire::route::{self, Route, RouteError};
 use lakebed_pgwire::startup::Startup;
@@ -33,7 +34,7 @@ use crate::handshake::{self, Client, Opening};
 use crate::limit::{Failures, Limits, MINUTE, SECOND};
 use crate::login::{Backend, Login};
 use crate::metrics::Counted;
-use crate::proxy::Origin;
+use crate::proxy::{self, Origin};
 use crate::refusal::{Failure, Reason, Refusal};
 use crate::session::Session;
 use crate::tls::Tls;
@@ -85,6 +86,8 @@ pub struct Launch {
     pub listener: Option<std::net::TcpListener>,
     /// Time that a stop allows for closing the sessions between transactions.
     pub drain_on_stop: Duration,
+    /// The first part of that time, in which logins are still accepted. By default, it grows with `drain_on_stop`.
+    pub stop_notice: Option<Duration>,
 }
 
 /// A gateway that listens, and does not accept connections yet.
@@ -187,6 +190,7 @@ impl Gateway {
                 options: launch.options,
                 departure: Departure {
                     announced: stopping,
+                    notice: launch.stop_notice,
                     ..Departure::default()
                 },
                 old_processes: Mutex::default(),
@@ -214,6 +218,12 @@ impl Gateway {
     /// For the admin pages.
     pub fn monitor(&self) -> Monitor {
         Monitor(self.shared.clone())
+    }
+
+    /// Lets the admin service accept a PROXY protocol header from `trusted_proxies`.
+    #[must_use]
+    pub fn behind_proxies(&self, server: AdminServer) -> AdminServer {
+        proxy::accept_on_admin_port(server, &self.shared.options.trusted_proxies)
     }
 
     /// Cancelled when another process has taken over the listening sockets.

@@ -55,6 +55,7 @@ fn arguments(cluster: &Hosted, flag: &str, lines: &str) -> Vec<String> {
         "gateway".into(),
         flag.into(),
         "--drain-on-stop=5m".into(),
+        "--stop-notice=1s".into(),
         format!("--config={config}"),
         format!("--runtime-dir={directory}"),
     ]
