@@ -1,7 +1,19 @@
 // Sign-in and roles, on a tier with TLS.
 
 const assert = require("node:assert/strict");
-const { api, button, confirm, context, inBrowser, link, PASSWORD, region, treeItem, until } = require("./browser.js");
+const {
+  api,
+  button,
+  confirm,
+  context,
+  inBrowser,
+  link,
+  MARKUP,
+  PASSWORD,
+  region,
+  treeItem,
+  until,
+} = require("./browser.js");
 
 async function signIn(page, token) {
   await page.getByLabel("Access token").fill(token);
@@ -33,6 +45,68 @@ async function managesTokens(page) {
   await button(page.getByRole("row", { name: /dave viewer rival/ }), "Revoke").click();
   await confirm(page, "Revoke");
   await until("the token to be refused", async () => (await status("rival")) === 401);
+
+  await button(page, "New token").click();
+  await page.getByLabel("Role", { exact: true }).selectOption("branches");
+  await confirm(page, "Create token", {
+    Name: "ci",
+    Tenant: "acme",
+    Branch: "main",
+    "Branches expire after": "2",
+    "Branch limit": "1",
+  });
+  headers.Authorization = `Bearer ${await page.getByRole("dialog").locator("code").innerText()}`;
+  await page.keyboard.press("Escape");
+  const create = async (name) =>
+    (await page.request.post("/v1/tenants/acme/branches", { headers, data: { name, from: "main" } })).json();
+  assert.equal(Math.round((Date.parse((await create("pr-1")).expires) - Date.now()) / 86_400_000), 2);
+  assert.match((await create("pr-2")).detail, /limit/);
+}
+
+async function readsTheLog(page) {
+  const sql = `do $$ begin raise log 'probe 1'; raise log 'probe 2 ${MARKUP}'; end $$`;
+  await api(page, "POST", "/tenants/acme/branches/main/query", { sql, password: PASSWORD });
+  await link(page, "Log").click();
+  const text = region(page, "Server log").locator("pre");
+  await text.getByText(`LOG: probe 2 ${MARKUP}`).waitFor();
+  await page.getByLabel("Search these lines").fill("LOG:  probe");
+  assert.match(await text.innerText(), /^.*probe 1\n.*probe 2.*$/);
+  const { lines, truncated } = await api(page, "GET", "/endpoints/acme-main/log?tail=2");
+  assert.deepEqual([lines.length, truncated], [2, true]);
+}
+
+async function reachesTheComputeLimit(page) {
+  await api(page, "POST", "/endpoints/acme-main/start");
+  await page.goto("/console/#/tenants/acme/settings");
+  await button(page, "Change limits").click();
+  await api(page, "PATCH", "/tenants/acme/limits", { branches: 20 });
+  await confirm(page, "Save", { "Database size": "50", "Default local disk": "5", Computes: "1" });
+  for (const name of ["Database size: 50 GiB", "Default local disk: 5 GiB", "Branches: 20"])
+    await page.getByRole("heading", { name }).waitFor();
+  await page.getByRole("row", { name: "Computes 1 of 1" }).waitFor();
+
+  await page.goto("/console/#/tenants/acme/branches/dev/sql");
+  await region(page, "Cannot connect").getByText("limit on running computes").waitFor();
+  assert.equal(await page.getByLabel("Password").count(), 0);
+  await page.goBack();
+  await button(page, "Change limits").click();
+  await confirm(page, "Save", { Computes: "" });
+  await page.getByText("Computes: no limit").waitFor();
+}
+
+async function setsSizeAndStandby(page) {
+  await page.goto("/console/#/tenants/acme/branches/main");
+  await button(page, "Edit").click();
+  await page.getByLabel("Standby").check();
+  await confirm(page, "Save", { Size: "1x2GiB", "Local disk limit": "3" });
+  await page.getByText("Always on · size 1x2GiB · CPU limit 1 · memory limit 2 GiB · local disk limit 3 GiB").waitFor();
+  // The tier has one agent.
+  await page.getByText("Standby unplaced").waitFor();
+  await button(page, "Edit").click();
+  await page.getByLabel("Standby").uncheck();
+  await confirm(page, "Save", { Size: "", "Local disk limit": "" });
+  const { size, cpus, local_disk_bytes, standby } = await api(page, "GET", "/endpoints/acme-main");
+  assert.deepEqual([size, cpus, local_disk_bytes, standby], [null, null, null, null]);
 }
 
 async function managesATenant(page) {
@@ -90,6 +164,7 @@ inBrowser(async (page) => {
     .getByText(/^0\/[0-9A-F]+$/)
     .waitFor();
   await logsInToPostgres(page);
+  await readsTheLog(page);
   await page.getByRole("link", { name: "Storage" }).click();
   await region(page, "Hot pages").getByRole("button", { name: /^pg_/ }).first().click();
   await page.getByText("Places searched").waitFor();
@@ -117,6 +192,8 @@ inBrowser(async (page) => {
   assert.equal(await page.getByRole("main").getByRole("button").count(), 2, "a viewer can only connect and copy");
   await page.goto("/console/#/tenants/acme/branches/main/sql");
   await page.getByText("Queries need the role").waitFor();
+  await link(page, "Log").click();
+  await page.getByText("The log needs the role").waitFor();
   await page.getByRole("link", { name: "Audit log" }).click();
   await page.getByRole("row", { name: /token:bob.*CreateBranch/ }).waitFor();
 
@@ -125,6 +202,8 @@ inBrowser(async (page) => {
   await page.getByText("You were signed out.").waitFor();
   await signIn(page, context.token);
   await button(page, "Drain").first().waitFor();
+  await reachesTheComputeLimit(page);
+  await setsSizeAndStandby(page);
   await managesTokens(page);
   await managesATenant(page);
 

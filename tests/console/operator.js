@@ -73,13 +73,15 @@ async function resetsDeletesAndUndeletes(page, dev) {
   await page.getByLabel("Show deleted").check();
   await treeItem(page, "dev, deleted").getByText("dev").click();
   await button(selected(page), "Undelete").click();
-  await confirm(page, "Undelete");
-  await treeItem(page, "dev").waitFor();
-  assert.equal((await api(page, "GET", "/tenants/acme/branches/dev")).timeline, timeline);
+  await confirm(page, "Undelete", { Name: "revived" });
+  await button(page.locator(".toast", { hasText: "lakebed branch activate acme/revived" }), "Dismiss").click();
+  await treeItem(page, "revived").waitFor();
+  assert.equal((await api(page, "GET", "/tenants/acme/branches/revived")).timeline, timeline);
   await page.getByLabel("Show deleted").uncheck();
 }
 
 async function restoresADroppedTable(page, main) {
+  const { created } = await api(page, "GET", "/tenants/acme/branches/main");
   const time = markTime(main);
   sql(main, "drop table orders");
 
@@ -92,6 +94,10 @@ async function restoresADroppedTable(page, main) {
   });
   await confirm(page, "Done");
   await treeItem(page, "mistake").waitFor();
+  const fact = (name) => selected(page).locator(`dt:text-is("${name}") + dd`);
+  await fact("State replaced").waitFor();
+  assert.equal(await fact("Created").locator("time").getAttribute("datetime"), created);
+  for (const place of [fact("Stored with backups"), treeItem(page, "main")]) await place.getByText(/MiB$/).waitFor();
   assert.equal(sql(main, "select count(*) from orders"), "1000");
 }
 

@@ -7,6 +7,7 @@ import { branchPage } from "./pages/branch.js";
 import { branchSettingsPage } from "./pages/branch-settings.js";
 import { followerPage, followersPage } from "./pages/followers.js";
 import { lakeJobPage, lakePage } from "./pages/lake.js";
+import { logPage } from "./pages/log.js";
 import { monitoringPage } from "./pages/monitoring.js";
 import { operationsPage } from "./pages/operations.js";
 import { overviewPage } from "./pages/overview.js";
@@ -41,6 +42,7 @@ export const ROUTES = [
   { path: "/tenants/:tenant/branches/:branch/sql", page: sqlPage },
   { path: "/tenants/:tenant/branches/:branch/tables", page: tablesPage },
   { path: "/tenants/:tenant/branches/:branch/monitoring", page: monitoringPage },
+  { path: "/tenants/:tenant/branches/:branch/log", page: logPage },
   { path: "/tenants/:tenant/branches/:branch/roles", page: rolesPage },
   { path: "/tenants/:tenant/branches/:branch/backups", page: backupsPage },
   { path: "/tenants/:tenant/branches/:branch/settings", page: branchSettingsPage },

@@ -19,6 +19,7 @@ mod history;
 mod inspect;
 mod lake;
 mod limits;
+mod logs;
 mod look_back;
 mod operations;
 mod pages;
@@ -135,6 +136,7 @@ fn all_routes() -> impl Iterator<Item = rules::Route> {
         platforms::routes(),
         tenants::routes(),
         limits::routes(),
+        logs::routes(),
         encryption::routes(),
         branches::routes(),
         history::routes(),

@@ -177,6 +177,7 @@ async function undelete(branch, name, done) {
   });
   done(restored);
   toast(`Undeleted ${restored.name}`);
+  for (const text of restored.notices ?? []) toast(prose(text), { isError: true });
 }
 
 /**

@@ -10,6 +10,7 @@ import { skeleton } from "../ui/live.js";
 import { badge, button, copyable, empty, facts, mono, muted, notice, prose, when } from "../ui/widgets.js";
 import { branchActions, createBranch } from "./actions.js";
 import { pointAt } from "./point.js";
+import { storedWithBackups } from "./tree.js";
 
 /** @import { TreeNode } from "./tree.js" */
 
@@ -34,6 +35,7 @@ export function branchBadges(branch) {
 export function branchDetails(node, { time, endpoint, mayManage, done }) {
   if (!node) return empty("branch", "No branch selected", "Select one in the tree.");
   const { branch, storage } = node;
+  const [original] = node.backups;
   const isDeleted = branch.state === "deleted";
   const point = pointAt(time);
   const lookBack = () => {
@@ -65,11 +67,12 @@ export function branchDetails(node, { time, endpoint, mayManage, done }) {
       origin && [origin, origin === branch.parent && [muted(" at "), mono(branch.start_lsn)]],
     ],
     ["Postgres", branch.postgres_version],
-    ["Created", when(branch.created)],
+    ["Created", when((original ?? node).branch.created)],
+    ["State replaced", original && when(branch.created)],
     ["Last commit", storage?.last_commit && when(storage.last_commit)],
     ["History since", branch.history_since && dateTime(branch.history_since)],
     ["Database size", bytes(branch.logical_bytes)],
-    ["Own storage", bytes(node.usage?.bucket_bytes)],
+    [original ? "Stored with backups" : "Own storage", bytes(storedWithBackups(node))],
     ["Expires", branch.expires && when(branch.expires)],
     ["Purged", branch.restorable_until && when(branch.restorable_until)],
   ]);

@@ -17,6 +17,7 @@ const TABS = {
   "SQL editor": "/sql",
   Tables: "/tables",
   Monitoring: "/monitoring",
+  Log: "/log",
   "Roles and databases": "/roles",
   Backups: "/backups",
   Storage: "/storage",

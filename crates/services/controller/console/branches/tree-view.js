@@ -7,7 +7,7 @@ import { branchLink } from "../lib/links.js";
 import { icon } from "../ui/icons.js";
 import { badge, empty } from "../ui/widgets.js";
 import { lanes, ROW_HEIGHT } from "./lanes.js";
-import { flatten } from "./tree.js";
+import { flatten, storedWithBackups } from "./tree.js";
 
 /** @import { Row, TreeNode } from "./tree.js" */
 
@@ -168,7 +168,11 @@ export class TreeView {
       attributes,
       name,
       h("div", { class: "lane" }),
-      h("span", { class: "size" }, bytes(node.usage?.bucket_bytes)),
+      h(
+        "span",
+        { class: "size", title: node.backups.length > 0 && "With its backups" },
+        bytes(storedWithBackups(node)),
+      ),
     );
   }
 

@@ -7,6 +7,7 @@
  * @property {Api.UsageFigures | undefined} usage
  * @property {TreeNode | undefined} parent
  * @property {TreeNode[]} children
+ * @property {TreeNode[]} backups its previous states, oldest first
  * @property {number} created in milliseconds since 1970
  * @property {number} forked the time in the parent's history at which it starts
  */
@@ -32,6 +33,7 @@ export function link(branches, storage, usages) {
       usage: used.get(branch.timeline),
       parent: undefined,
       children: [],
+      backups: [],
       created,
       forked: created,
     });
@@ -60,12 +62,22 @@ export function link(branches, storage, usages) {
       ];
     }
     node.parent = named.get(backup_of ?? source ?? "") ?? (isRestored ? undefined : parent);
+    if (backup_of && node.branch.state !== "deleted") named.get(backup_of)?.backups.push(node);
   }
   breakCycles(oldestFirst);
   for (const node of oldestFirst) node.parent?.children.push(node);
   // With the latest branch point first, no connector crosses a sibling's bar.
   for (const { children } of nodes.values()) children.sort((a, b) => b.forked - a.forked || b.created - a.created);
   return nodes;
+}
+
+/**
+ * A restore gives a branch a new, nearly empty timeline. Its data stays in the old one, which becomes a backup.
+ * @param {TreeNode} node
+ */
+export function storedWithBackups(node) {
+  const known = [node, ...node.backups].flatMap(({ usage }) => usage?.bucket_bytes ?? []);
+  return known.length > 0 ? known.reduce((sum, size) => sum + size) : null;
 }
 
 /**

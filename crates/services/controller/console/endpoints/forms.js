@@ -3,7 +3,7 @@
 import { pointFields, pointOf } from "../branches/point.js";
 import { change, path } from "../lib/api.js";
 import { h } from "../lib/dom.js";
-import { choice, field, input, openForm } from "../ui/dialog.js";
+import { checkbox, choice, edits, field, input, openForm } from "../ui/dialog.js";
 import { quantityField, quantityOf, SIZE_UNITS, TIME_UNITS } from "../ui/quantity.js";
 import { toast } from "../ui/toast.js";
 
@@ -63,22 +63,22 @@ export function editEndpoint(endpoint) {
     const wanted = {
       idle_timeout_seconds: quantityOf(values, "idle"),
       idle_policy: values.policy,
+      size: values.size || null,
       cpus: number("cpus"),
       min_cpus: number("min_cpus"),
       memory_bytes: quantityOf(values, "memory"),
       min_memory_bytes: quantityOf(values, "min_memory"),
+      local_disk_bytes: quantityOf(values, "local_disk"),
+      standby: Boolean(values.standby),
       pool_size: number("pool_size"),
       readers: number("readers") ?? 0,
       max_lag_seconds: mayHaveReaders ? quantityOf(values, "max_lag") : endpoint.max_lag_seconds,
       admin_role: values.admin_role,
       allowed_networks: values.networks?.split(/[\s,]+/).filter(Boolean),
     };
-    // Only the edits, so that another user's change of another option survives.
-    const edits = Object.entries(wanted).filter(
-      ([name, value]) => String(value) !== String(endpoint[/** @type {keyof typeof wanted} */ (name)]),
-    );
-    if (edits.length === 0) return;
-    await change("PATCH", path`/endpoints/${endpoint.name}`, { body: Object.fromEntries(edits) });
+    const body = edits({ ...endpoint, standby: Boolean(endpoint.standby) }, wanted);
+    if (!body) return;
+    await change("PATCH", path`/endpoints/${endpoint.name}`, { body });
     toast(`Changed ${endpoint.name}`);
   };
   const numeric = (/** @type {"cpus" | "min_cpus" | "pool_size"} */ name, /** @type {string} */ placeholder) =>
@@ -91,6 +91,12 @@ export function editEndpoint(endpoint) {
       { class: "pair" },
       quantityField("Idle timeout", "idle", endpoint.idle_timeout_seconds, TIME_UNITS, "Always on"),
       field("Idle sessions", choice("policy", IDLE_POLICIES, endpoint.idle_policy)),
+      field(
+        "Size",
+        input("size", { value: endpoint.size, placeholder: "None" }),
+        "Such as 2 or 2x16GiB. Sets the CPU and memory limits, and Postgres settings at the next start.",
+      ),
+      quantityField("Local disk limit", "local_disk", endpoint.local_disk_bytes, SIZE_UNITS, "No limit"),
       field("Reserved CPUs", numeric("min_cpus", "None")),
       field("CPU limit", numeric("cpus", "No limit")),
       quantityField("Reserved memory", "min_memory", endpoint.min_memory_bytes, SIZE_UNITS, "None"),
@@ -106,6 +112,8 @@ export function editEndpoint(endpoint) {
       mayHaveReaders && quantityField("Maximum lag", "max_lag", endpoint.max_lag_seconds, TIME_UNITS, "No limit"),
     ),
     field("Allowed networks", networks, "CIDR blocks, separated by commas."),
+    endpoint.mode === "primary" &&
+      checkbox("standby", "Standby: always on, with a warm cache on another agent", Boolean(endpoint.standby)),
   );
 }
 

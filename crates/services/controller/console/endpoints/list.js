@@ -10,6 +10,8 @@ import { deleteEndpoint, editEndpoint, restartEndpoint } from "./forms.js";
 
 /** @type {Record<string, import("../ui/widgets.js").Tone>} */
 const TONES = { running: "good", starting: "info", failed: "bad", unknown: "warn" };
+/** @type {typeof TONES} */
+const STANDBY_TONES = { warm: "good", warming: "info", unplaced: "warn", failed: "bad" };
 
 /** @param {Api.Endpoint} endpoint */
 export const endpointStatus = ({ state }) => status(state, TONES[state] ?? "neutral");
@@ -57,8 +59,10 @@ function item(endpoint, mayManage) {
     isRunning && ["Started ", when(endpoint.started), ` on agent ${endpoint.agent} · `],
     isRunning && endpoint.lag_bytes !== null && `replay lag ${bytes(endpoint.lag_bytes)} · `,
     timeout ? `Idle timeout ${duration(timeout)}` : "Always on",
+    endpoint.size && ` · size ${endpoint.size}`,
     endpoint.cpus && ` · CPU limit ${endpoint.cpus}`,
     endpoint.memory_bytes && ` · memory limit ${bytes(endpoint.memory_bytes)}`,
+    endpoint.local_disk_bytes && ` · local disk limit ${bytes(endpoint.local_disk_bytes)}`,
     endpoint.pool_size && ` · pool of ${endpoint.pool_size}`,
   ];
   const reasons = endpoint.awake_because.map((reason) => h("li", {}, prose(reason)));
@@ -85,6 +89,7 @@ function item(endpoint, mayManage) {
         {},
         h("div", { class: "line" }, h("strong", {}, name), badge(mode), endpointStatus(endpoint)),
         h("p", { class: "hint" }, figures),
+        endpoint.standby && standbyLine(endpoint.standby),
       ),
       mayManage && h("div", { class: "tools" }, controls),
     ),
@@ -93,6 +98,18 @@ function item(endpoint, mayManage) {
     endpoint.notices.map((text) => notice("info", prose(text))),
     endpoint.connection && copyable(endpoint.connection, "connection string"),
     endpoint.pooled_connection && copyable(endpoint.pooled_connection, "pooled connection string"),
+  );
+}
+
+/** @param {Api.Standby} standby */
+function standbyLine({ state, agent, message, cached_bytes, lag_bytes }) {
+  const title = `Standby ${state}${agent ? ` on agent ${agent}` : ""}`;
+  const detail = message ? prose(message) : `${bytes(cached_bytes)} cached · replay lag ${bytes(lag_bytes)}`;
+  return h(
+    "p",
+    { class: "line" },
+    status(title, STANDBY_TONES[state] ?? "neutral"),
+    h("span", { class: "hint" }, detail),
   );
 }
 

@@ -1,4 +1,4 @@
-// A tenant's retention, protection, deletion and shards.
+// A tenant's retention, protection, deletion, limits and shards.
 
 import { change, path } from "../lib/api.js";
 import { dateTime } from "../lib/format.js";
@@ -8,6 +8,7 @@ import { mirror } from "../ui/live.js";
 import { quantityField, quantityOf, SIZE_UNITS, TIME_UNITS } from "../ui/quantity.js";
 import { toast } from "../ui/toast.js";
 import { button, card, notice, setting, status, table } from "../ui/widgets.js";
+import { limitsCard } from "./limits.js";
 import { tenantFrame } from "./tenant.js";
 import { retention } from "./tenants.js";
 
@@ -19,8 +20,9 @@ const routeOf = (tenant) => path`/tenants/${tenant.id}`;
 
 /** @param {Visit} visit */
 export function tenantSettingsPage(visit) {
-  return tenantFrame(visit, "Settings", (_, tenant) => [
+  return tenantFrame(visit, "Settings", (loaded, tenant) => [
     card("General", {}, mirror(tenant, general)),
+    limitsCard(loaded, visit.signal),
     card("Shards", {}, mirror(tenant, shardTable)),
   ]);
 }

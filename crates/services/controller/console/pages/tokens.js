@@ -4,7 +4,7 @@ import { change, getAll, path } from "../lib/api.js";
 import { h } from "../lib/dom.js";
 import { managesCluster } from "../lib/session.js";
 import { Watch } from "../lib/watch.js";
-import { choice, field, nameInput, openForm, showSecrets } from "../ui/dialog.js";
+import { choice, field, input, nameInput, openForm, showSecrets } from "../ui/dialog.js";
 import { live } from "../ui/live.js";
 import { quantityField, quantityOf, TIME_UNITS } from "../ui/quantity.js";
 import { button, card, empty, mono, muted, pageHeader, status, table, when } from "../ui/widgets.js";
@@ -14,6 +14,7 @@ const ROLES = [
   ["viewer", "viewer: reads state, but no data"],
   ["tenant-admin", "tenant-admin: manages one tenant"],
   ["admin", "admin: manages the cluster"],
+  ["branches", "branches: creates and uses its own branches of one parent"],
   ["compute", "compute: runs one branch's primary"],
   ["replica", "replica: reads one branch"],
 ];
@@ -49,20 +50,50 @@ function tokenTable(tokens) {
   );
 }
 
+function branchTerms() {
+  const limit = (/** @type {string} */ name) => input(name, { type: "number", min: 1, placeholder: "No limit" });
+  return h(
+    "fieldset",
+    { class: "stack" },
+    h(
+      "div",
+      { class: "pair" },
+      field("Postgres role", input("login", { placeholder: "The admin role" }), "Prefer an ordinary role."),
+      quantityField("Branches expire after", "branch_ttl", null, TIME_UNITS, "30 days"),
+      field("Branch limit", limit("branches")),
+      field("Compute limit", limit("computes")),
+    ),
+    h("p", { class: "hint" }, "An empty field keeps the value of an earlier token of this name."),
+  );
+}
+
 function createToken() {
   const [role, tenant, branch] = [choice("role", ROLES), nameInput("tenant"), nameInput("branch", { required: true })];
+  const terms = branchTerms();
   const update = () => {
     tenant.disabled = role.value === "admin";
     tenant.required = role.value !== "viewer";
     tenant.placeholder = tenant.disabled || !tenant.required ? "All tenants" : "";
-    branch.disabled = !["compute", "replica"].includes(role.value);
+    branch.disabled = !["branches", "compute", "replica"].includes(role.value);
+    terms.disabled = role.value !== "branches";
+    terms.hidden = terms.disabled;
+    branch.placeholder = terms.disabled ? "" : "The parent";
     for (const control of [tenant, branch]) if (control.disabled) control.value = "";
   };
   role.addEventListener("change", update);
   update();
   const submit = async (/** @type {Record<string, string>} */ values) => {
     const scope = { tenant: values.tenant || undefined, branch: values.branch };
-    const body = { name: values.name, role: values.role, ...scope, ttl_seconds: quantityOf(values, "ttl") };
+    const body = {
+      name: values.name,
+      role: values.role,
+      ...scope,
+      ttl_seconds: quantityOf(values, "ttl"),
+      login: values.login || undefined,
+      branch_ttl_seconds: quantityOf(values, "branch_ttl") ?? undefined,
+      branches: Number(values.branches) || undefined,
+      computes: Number(values.computes) || undefined,
+    };
     /** @type {Api.CreatedToken} */
     const { name, token } = await change("POST", "/tokens", { body });
     showSecrets(`Token of ${name}`, { token });
@@ -73,6 +104,7 @@ function createToken() {
     field("Role", role),
     h("div", { class: "pair" }, field("Tenant", tenant), field("Branch", branch)),
     quantityField("Lifetime", "ttl", null, TIME_UNITS, "30 days"),
+    terms,
   );
 }
 

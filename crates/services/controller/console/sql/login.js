@@ -10,6 +10,9 @@ import { lookBackBanner, lookBackButton } from "./look-back.js";
 
 /** @import { SqlSession } from "./session.js" */
 
+/** SQLSTATE classes that no password fixes: connection failures, limits, shutdowns, and system or internal errors. */
+const UNAVAILABLE = /^(08|53|57|58|XX)/;
+
 export const notAllowed = () =>
   empty("lock", "Not allowed", "Queries need the role admin or tenant-admin, on a connection that allows changes.");
 
@@ -55,7 +58,35 @@ function loginForm(session, refusal) {
 }
 
 /**
- * Shows a login form in place of `content` while Postgres refuses the session.
+ * @param {SqlSession} session
+ * @param {Api.QueryOutcome} refusal
+ */
+function refusalView(session, refusal) {
+  const { error } = refusal;
+  if (!error || !UNAVAILABLE.test(error.code)) return loginForm(session, refusal);
+  /** @type {HTMLElement} */
+  const view = h(
+    "section",
+    { class: "card fields login", "aria-label": "Cannot connect" },
+    h("h2", {}, "Cannot connect"),
+    notice(
+      "bad",
+      report(error.message),
+      [error.detail, error.hint].map((text) => text && h("p", {}, prose(text))),
+    ),
+    h(
+      "div",
+      { class: "tools" },
+      button("Try again", () => session.choose({}), { kind: "primary" }),
+      // A connection limit may be that of one role or database.
+      button("Change role or database", () => view.replaceWith(loginForm(session, refusal))),
+    ),
+  );
+  return view;
+}
+
+/**
+ * Shows a login form, or the error, in place of `content` while Postgres refuses the session.
  * @param {SqlSession} session
  * @param {Child[]} content
  */
@@ -64,7 +95,7 @@ export function behindLogin(session, ...content) {
   session.on("status", () => {
     rest.hidden = Boolean(session.refusal);
     if (!session.refusal) form.replaceChildren();
-    else if (!form.hasChildNodes()) form.append(loginForm(session, session.refusal));
+    else if (!form.hasChildNodes()) form.append(refusalView(session, session.refusal));
   });
   return [form, rest];
 }

@@ -65,6 +65,19 @@ export function openForm({ title, verb, isDangerous = false, submit }, ...conten
 }
 
 /**
+ * The values that a form has changed, if any. Sending only these preserves another user's change of another value.
+ * @template {string} K
+ * @param {Record<NoInfer<K>, unknown>} before
+ * @param {Record<K, unknown>} wanted
+ */
+export function edits(before, wanted) {
+  const changed = Object.entries(wanted).filter(
+    ([name, value]) => String(value) !== String(before[/** @type {K} */ (name)]),
+  );
+  return changed.length > 0 ? Object.fromEntries(changed) : undefined;
+}
+
+/**
  * @param {string} label
  * @param {HTMLElement} control
  * @param {Child} [hint]
