@@ -52,6 +52,9 @@ pub struct ComputeRunArgs {
     /// Run a read replica that follows the branch, beside its primary compute.
     #[arg(long)]
     pub replica: bool,
+    /// Keep the pages of an endpoint's standby current, without Postgres. For agents.
+    #[arg(long, hide = true, conflicts_with_all = ["replica", "at"])]
+    pub standby: bool,
     /// Run a read replica that stays at this LSN or time, such as '2026-11-21 10:30:00+01' or '5 minutes ago'.
     #[arg(long, value_name = "TIME|LSN")]
     pub at: Option<String>,

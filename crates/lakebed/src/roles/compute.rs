@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::compute_admin::AdminAddress;
 use super::compute_config::{self, Resolved};
-use super::{check, compute_replica, page_images, shutdown_on_signals};
+use super::{check, compute_replica, compute_standby, page_images, shutdown_on_signals};
 use crate::cli::ComputeRunArgs;
 use crate::connection::Connection;
 
@@ -84,7 +84,7 @@ async fn serve(args: ComputeRunArgs, peers: &mut Vec<String>) -> anyhow::Result<
     // A parent gives its computes their credentials, and its own environment may be meant for another cluster.
     let variable = |name| std::env::var_os(name).filter(|_| !args.stop_with_parent);
     let (inherited, token) = (variable("LAKEBED_CREDENTIALS"), variable("LAKEBED_TOKEN"));
-    let only_check = args.check;
+    let (only_check, is_standby) = (args.check, args.standby);
     let Resolved {
         log_format,
         connect,
@@ -138,6 +138,9 @@ async fn serve(args: ComputeRunArgs, peers: &mut Vec<String>) -> anyhow::Result<
     // An existing directory keeps its mode, because clients may use the socket in it. Its data directory is private.
     for log in [config.log_path(), config.log_path().with_extension("log.1")] {
         permissions::make_private(&log);
+    }
+    if is_standby {
+        return compute_standby::run(config, named, shutdown).await;
     }
     if let Some(target) = target {
         return compute_replica::run(config, pg_bin_given, (named, target), shutdown, peers).await;
@@ -203,6 +206,7 @@ async fn serve(args: ComputeRunArgs, peers: &mut Vec<String>) -> anyhow::Result<
         .with_process(process)
         .with_routes(super::compute_admin::progress_route(inspect.progress()))
         .with_routes(super::compute_limits::routes(inspect.limits()))
+        .with_routes(compute_standby::primary_routes(inspect.clone()))
         .with_routes(page_images::routes(inspect.page_images().clone()));
     admin
         .serve(server, address, &inspect.notices(), serving.clone())

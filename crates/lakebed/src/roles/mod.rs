@@ -10,6 +10,7 @@ pub mod compute_config;
 mod compute_exit;
 mod compute_limits;
 pub mod compute_replica;
+mod compute_standby;
 pub mod controller;
 mod controller_probe;
 pub mod gateway;

@@ -20,6 +20,14 @@ pub const LIMIT_VARIABLE: &str = "LAKEBED_KEPT_FILES_BYTES";
 /// Set by an agent: it passes on no files from before a mount, even if the kernel has no [`mount_id`].
 pub const SAME_MOUNT_VARIABLE: &str = "LAKEBED_KEPT_FILES_SAME_MOUNT";
 
+/// In a compute's directory: that of a standby's warmer, with its own lock, [`CLAIMED`] and [`KEPT`].
+pub const STANDBY: &str = "standby";
+/// Set by an agent: it has just told the warmer in [`STANDBY`] to publish its files for this primary.
+pub const STANDBY_VARIABLE: &str = "LAKEBED_KEPT_FILES_STANDBY";
+/// A `PUT` gives a warmer its budget in bytes, and returns its status.
+pub const WARMER_PATH: &str = "/v1/warmer";
+/// A `PUT` makes a primary save its list of pages to prewarm.
+pub const SAVE_LIST_PATH: &str = "/v1/prewarm_list";
 /// `STATX_MNT_ID_UNIQUE`, of Linux 6.8.
 const UNIQUE_MOUNT_ID: StatxFlags = StatxFlags::from_bits_retain(0x4000);
 

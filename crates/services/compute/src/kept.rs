@@ -18,8 +18,10 @@ mod simulation;
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 
 use anyhow::Context;
+use lakebed_control_client::branch::Branch;
 use lakebed_fs::owner::as_owner;
 use lakebed_scratch::kept::{SAME_MOUNT_VARIABLE, boot_id, mount_id};
 use lakebed_types::{Epoch, Lsn};
@@ -44,17 +46,26 @@ fn role(instance: &Instance) -> Role {
     }
 }
 
-fn point(Instance { branch, config, .. }: &Instance, lsn: Lsn) -> anyhow::Result<Point> {
+pub(crate) fn point(branch: &Branch, home: &Path, lsn: Lsn) -> anyhow::Result<Point> {
     Ok(Point {
         timeline: [branch.tenant.0, branch.timeline.0].concat(),
         epoch: Epoch::of(branch.membership.generation).get(),
         lsn: lsn.0,
         boot_id: boot_id().context("reading the host's boot ID")?,
-        mount_id: mount_id(&config.dir),
+        mount_id: mount_id(home),
     })
 }
 
-fn refuse(mut objections: impl Iterator<Item = Objection>) -> Result<(), Objection> {
+pub(crate) fn start<'a>(instance: &Instance, lsn: Lsn, wal: &'a [u8]) -> anyhow::Result<Start<'a>> {
+    Ok(Start {
+        role: role(instance),
+        point: point(&instance.branch, &instance.config.dir, lsn)?,
+        is_same_mount: std::env::var_os(SAME_MOUNT_VARIABLE).is_some(),
+        wal,
+    })
+}
+
+pub(crate) fn refuse(mut objections: impl Iterator<Item = Objection>) -> Result<(), Objection> {
     objections.next().map_or(Ok(()), Err)
 }
 
@@ -71,13 +82,11 @@ fn wal_before(Instance { branch, config, .. }: &Instance, lsn: Lsn) -> std::io::
 /// Adopts or discards the files of the previous stop, for a compute that starts at `lsn`.
 pub(crate) fn adopt(instance: &Instance, lsn: Lsn) -> Pool {
     Pool::claim(&instance.config.dir, instance.owner(), |record| {
-        let start = Start {
-            role: role(instance),
-            point: point(instance, lsn)?,
-            is_same_mount: std::env::var_os(SAME_MOUNT_VARIABLE).is_some(),
-            wal: &wal_before(instance, lsn).unwrap_or_default(),
-        };
-        Ok(refuse(rules::against_adopting(record, &start))?)
+        let wal = wal_before(instance, lsn).unwrap_or_default();
+        Ok(refuse(rules::against_adopting(
+            record,
+            &start(instance, lsn, &wal)?,
+        ))?)
     })
 }
 
@@ -102,7 +111,7 @@ pub(crate) async fn keep(instance: &Instance, running: &Running, id: StopId, end
     let kept = async {
         refuse(rules::against_keeping(&ending))?;
         let record = Record {
-            point: point(instance, end.unwrap_or_default())?,
+            point: point(&instance.branch, &instance.config.dir, end.unwrap_or_default())?,
             stop_id: id.to_vec(),
             files: Vec::new(),
         };

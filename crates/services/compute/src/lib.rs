@@ -31,6 +31,7 @@ pub mod replica;
 mod scanned;
 pub mod shared_memory;
 pub mod sidecar;
+pub mod standby;
 
 pub use branch::Branch;
 pub use commit::{acks, group_commit, pace, wal_source};

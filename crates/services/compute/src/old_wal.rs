@@ -71,20 +71,7 @@ impl OldWal {
         if from >= to {
             return Ok(self);
         }
-        let peers = standing.borrow().peers.clone();
-        let reads = peers.into_iter().map(|(node, peer)| {
-            let (branch, mut standing) = (self.branch.clone(), standing.clone());
-            (peer.address.clone(), async move {
-                // It may not know yet that this WAL is committed, but WAL that counts for this term is.
-                let has_it = |now: &Standing| now.peers.get(&node).is_some_and(|peer| peer.flush >= Some(to));
-                standing.wait_for(has_it).await?;
-                let client = SafekeeperClient::new(connect(&peer.address).await?);
-                let bytes = read_range(client, &branch, won.term, from, to).await?;
-                ensure!(bytes.len() as u64 == to.0 - from.0, "its WAL ends earlier");
-                Ok(bytes.to_vec())
-            })
-        });
-        let bytes = first_success(reads.collect(), from, to).await?;
+        let bytes = read_before_term(&self.branch, won, standing, from).await?;
         self.patch(pg_wal, from, &bytes)?;
         Ok(self)
     }
@@ -216,6 +203,30 @@ impl OldWal {
         }
         Ok(bytes)
     }
+}
+
+/// The WAL from `from` to the start of a term that this compute has won.
+pub(crate) async fn read_before_term(
+    branch: &Branch,
+    won: Won,
+    standing: &watch::Receiver<Standing>,
+    from: Lsn,
+) -> anyhow::Result<Vec<u8>> {
+    let to = won.start;
+    let peers = standing.borrow().peers.clone();
+    let reads = peers.into_iter().map(|(node, peer)| {
+        let (branch, mut standing) = (branch.clone(), standing.clone());
+        (peer.address.clone(), async move {
+            // It may not know yet that this WAL is committed, but WAL that counts for this term is.
+            let has_it = |now: &Standing| now.peers.get(&node).is_some_and(|peer| peer.flush >= Some(to));
+            standing.wait_for(has_it).await?;
+            let client = SafekeeperClient::new(connect(&peer.address).await?);
+            let bytes = read_range(client, &branch, won.term, from, to).await?;
+            ensure!(bytes.len() as u64 == to.0 - from.0, "its WAL ends earlier");
+            Ok(bytes.into())
+        })
+    });
+    first_success(reads.collect(), from, to).await
 }
 
 /// Runs reads of the same WAL, each with its safekeeper's address, until one succeeds.

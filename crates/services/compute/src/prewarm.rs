@@ -7,7 +7,7 @@
 //! A page counts as used if Postgres has read or written it at any time since the start, because a page that stays in shared
 //! buffers is read only once. A prewarmed page does not count until Postgres reads it.
 
-mod list;
+pub(crate) mod list;
 
 use std::fmt;
 use std::io::{self, Read};
@@ -126,6 +126,10 @@ impl Prewarm {
     /// Stops fetching and saves the list. It may run while Postgres shuts down.
     pub(crate) async fn finish(&self) {
         self.0.stopping.cancel();
+        self.save().await;
+    }
+
+    pub(crate) async fn save(&self) {
         if self.0.enabled {
             self.0.save().await;
         }

@@ -12,12 +12,12 @@
 
 mod boot;
 mod configuration;
-mod filter;
+pub(crate) mod filter;
 mod in_progress;
-mod members;
+pub(crate) mod members;
 mod position;
 pub(crate) mod progress;
-mod source;
+pub(crate) mod source;
 mod status;
 mod walsender;
 

@@ -20,7 +20,7 @@ mod fill;
 mod free_space;
 pub(crate) mod keep;
 pub(crate) mod names;
-mod prune_hint;
+pub(crate) mod prune_hint;
 mod save;
 pub mod server;
 mod slots;
@@ -422,6 +422,7 @@ impl Files {
         };
         // Eviction and the clean stop recognise an unlogged relation by its local init fork.
         if self.relation(rel).await?.unlogged {
+            self.kept.forget(path);
             Box::pin(self.open(&init_fork(path), false)).await?;
         }
         let (source, blocks) = self.source(rel).await?;

@@ -1,12 +1,26 @@
 //! How relations map to the names and sizes of files.
 
 use lakebed_shim_abi::path::{self as shim_path, PathKind};
-use lakebed_types::data_directory::RELATION_SEGMENT_BLOCKS;
-use lakebed_types::{ForkNumber, RelTag};
+use lakebed_types::data_directory::{RELATION_SEGMENT_BLOCKS, database_directory};
+use lakebed_types::{ForkNumber, PgVersion, RelTag};
+
+const SUFFIXES: [&str; 4] = ["", "_fsm", "_vm", "_init"];
+
+/// Relative to the data directory.
+pub(crate) fn relation_path(version: PgVersion, rel: RelTag, segment: u32) -> String {
+    let (directory, suffix) = (
+        database_directory(version, rel.spcnode, rel.dbnode),
+        SUFFIXES[rel.fork as usize],
+    );
+    match segment {
+        0 => format!("{directory}/{}{suffix}", rel.relnode),
+        _ => format!("{directory}/{}{suffix}.{segment}", rel.relnode),
+    }
+}
 
 /// The files that may exist because the tier has this fork.
 pub(super) fn possible_files(directory: &str, rel: RelTag, blocks: u32) -> Vec<String> {
-    let suffix = ["", "_fsm", "_vm", "_init"][rel.fork as usize];
+    let suffix = SUFFIXES[rel.fork as usize];
     let main = format!("{directory}/{}", rel.relnode);
     let mut files = vec![format!("{main}{suffix}")];
     files.extend((1..=blocks / RELATION_SEGMENT_BLOCKS).map(|segment| format!("{main}{suffix}.{segment}")));

@@ -12,14 +12,22 @@ use lakebed_types::PAGE_SIZE;
 /// `pd_prune_xid` (`storage/bufpage.h`).
 const PRUNE_XID: Range<usize> = 20..24;
 
+fn is_stale(page: &PageBytes) -> bool {
+    page[PRUNE_XID] != [0; 4]
+        && page::flags(page) & page::ALL_VISIBLE != 0
+        && page::special(page) == PAGE_SIZE
+}
+
+/// As [`clear`], for a page that has yet to get its checksum.
+pub(crate) fn clear_in_place(page: &mut PageBytes) {
+    if is_stale(page) {
+        page[PRUNE_XID].fill(0);
+    }
+}
+
 /// For a page of a main fork.
 pub(super) fn clear(block: u32, fetched: &mut Bytes) {
-    let is_stale = |page: &&PageBytes| {
-        page[PRUNE_XID] != [0; 4]
-            && page::flags(page) & page::ALL_VISIBLE != 0
-            && page::special(page) == PAGE_SIZE
-    };
-    if let Some(old) = fetched.first_chunk().filter(is_stale) {
+    if let Some(old) = fetched.first_chunk().filter(|page| is_stale(page)) {
         let mut new = Box::new(*old);
         new[PRUNE_XID].fill(0);
         checksum::update(old, &mut new, block);

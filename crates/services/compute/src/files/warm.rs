@@ -6,19 +6,16 @@ use std::sync::atomic::Ordering;
 
 use lakebed_shim_abi::region::SlotRef;
 use lakebed_shim_abi::word::{State, Word};
-use lakebed_types::data_directory::{FileKind, RELATION_SEGMENT_BLOCKS, classify, database_directory};
+use lakebed_types::data_directory::{FileKind, RELATION_SEGMENT_BLOCKS, classify};
 use lakebed_types::{ForkNumber, PAGE_SIZE, PgVersion, RelTag};
 
 use super::fill::Claim;
+use super::names::relation_path;
 use super::{FileError, Files, init_fork};
 
-/// The suffix of a fork's files, if it is prewarmed. A clean stop writes WAL for each free space map that was opened.
-fn suffix(fork: ForkNumber) -> Option<&'static str> {
-    match fork {
-        ForkNumber::Main => Some(""),
-        ForkNumber::Vm => Some("_vm"),
-        ForkNumber::Fsm | ForkNumber::Init => None,
-    }
+/// A clean stop writes WAL for each free space map that was opened.
+fn is_prewarmed(fork: ForkNumber) -> bool {
+    matches!(fork, ForkNumber::Main | ForkNumber::Vm)
 }
 
 /// Whether Postgres has read or written a block. An evicted one counts: it may still be in shared buffers.
@@ -38,7 +35,7 @@ impl Files {
                 continue;
             };
             let slot = (of != SlotRef::default()).then_some(of);
-            if suffix(rel.fork).is_none() || self.data.join(init_fork(&path)).exists() {
+            if !is_prewarmed(rel.fork) || self.data.join(init_fork(&path)).exists() {
                 continue;
             }
             let bytes = self.data.join(&path).metadata().map_or(0, |status| status.len());
@@ -107,15 +104,8 @@ impl Files {
         rel: RelTag,
         segment: u32,
     ) -> Result<Option<SlotRef>, FileError> {
-        let Some(suffix) = suffix(rel.fork) else {
-            return Ok(None);
-        };
-        let directory = database_directory(version, rel.spcnode, rel.dbnode);
-        let path = match segment {
-            0 => format!("{directory}/{}{suffix}", rel.relnode),
-            _ => format!("{directory}/{}{suffix}.{segment}", rel.relnode),
-        };
-        if classify(&path) != (FileKind::Relation { rel, segment }) {
+        let path = relation_path(version, rel, segment);
+        if !is_prewarmed(rel.fork) || classify(&path) != (FileKind::Relation { rel, segment }) {
             return Ok(None);
         }
         let found = self.relation(rel).await?;

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::ops::Range;
+use std::os::unix::fs::{FileExt, MetadataExt, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -12,13 +13,20 @@ use anyhow::{Context, ensure};
 use lakebed_fs::discard::{DISCARDED, discard};
 use lakebed_fs::owner::{Owner, make_directories};
 use lakebed_scratch::kept::{CLAIMED, KEPT, RECORD, check_writeback};
+use lakebed_shim_abi::SEGMENT_BLOCKS;
 use lakebed_types::PAGE_SIZE;
 use rustix::fd::AsFd;
-use rustix::fs::{AtFlags, CWD, Mode, OFlags, openat, renameat, unlinkat};
+use rustix::fs::{AtFlags, CWD, FallocateFlags, Mode, OFlags, fallocate, openat, renameat, unlinkat};
+use tokio_util::sync::CancellationToken;
 
 use super::record::{BlockMap, Entry, MAX_BYTES, Record, Stamp};
 use super::sample::Sample;
 use super::{refuse, rules};
+
+/// The length of the map of a whole segment.
+const SEGMENT_MAP_BYTES: usize = SEGMENT_BLOCKS as usize / 8;
+/// A takeover overwrites a hole up to this long with zeros. Punching one can take milliseconds.
+const ZEROED_BLOCKS: usize = 256;
 
 pub(crate) fn offset(block: u32) -> u64 {
     u64::from(block) * PAGE_SIZE as u64
@@ -40,17 +48,21 @@ pub(crate) struct Pool {
 }
 
 impl Pool {
+    pub(crate) fn empty(home: &Path, owner: Owner) -> Pool {
+        Pool {
+            home: home.to_owned(),
+            user: owner.map_or(rustix::process::geteuid().as_raw(), |(user, _)| user),
+            ..Pool::default()
+        }
+    }
+
     /// Consumes the files that are kept in `home`, and discards them unless `check` accepts their record.
     pub(crate) fn claim(
         home: &Path,
         owner: Owner,
         check: impl FnOnce(&Record) -> anyhow::Result<()>,
     ) -> Pool {
-        let mut pool = Pool {
-            home: home.to_owned(),
-            user: owner.map_or(rustix::process::geteuid().as_raw(), |(user, _)| user),
-            ..Pool::default()
-        };
+        let mut pool = Pool::empty(home, owner);
         let loaded = match fs::rename(home.join(KEPT), home.join(CLAIMED)) {
             Err(error) if error.kind() == ErrorKind::NotFound => return pool,
             renamed => renamed.context("claiming them").and_then(|()| pool.load(check)),
@@ -63,17 +75,41 @@ impl Pool {
                     bytes = pool.bytes(),
                     "adopted the kept files: the branch is unchanged since their stop"
                 );
+                pool
             }
-            Err(error) => {
-                let reason = format!("{error:#}");
-                tracing::info!(reason, "discarded the kept files");
-                pool.refusal = Some(reason);
-                if let Err(error) = discard(&[home.join(KEPT), home.join(CLAIMED)], &home.join(DISCARDED)) {
-                    tracing::warn!(%error, "cannot remove the kept files");
-                }
-            }
+            Err(error) => pool.refuse(&error),
         }
-        pool
+    }
+
+    /// Discards the files of a pool that has loaded none.
+    pub(crate) fn refuse(mut self, error: &anyhow::Error) -> Pool {
+        let (reason, home) = (format!("{error:#}"), &self.home);
+        tracing::info!(reason, "discarded the kept files");
+        if let Err(error) = discard(&[home.join(KEPT), home.join(CLAIMED)], &home.join(DISCARDED)) {
+            tracing::warn!(%error, "cannot remove the kept files");
+        }
+        self.refusal = Some(reason);
+        self
+    }
+
+    /// Consumes a standby's files. The caller checks their record.
+    pub(crate) fn claim_unchecked(home: &Path, owner: Owner) -> anyhow::Result<(Pool, Record)> {
+        fs::rename(home.join(KEPT), home.join(CLAIMED)).context("claiming them")?;
+        let (mut pool, mut found) = (Pool::empty(home, owner), Record::default());
+        pool.load(|record| {
+            found.clone_from(record);
+            Ok(())
+        })?;
+        Ok((pool, found))
+    }
+
+    /// Moves the claimed files to another compute's directory.
+    pub(crate) fn move_to(self, home: &Path) -> io::Result<Pool> {
+        fs::rename(self.home.join(CLAIMED), home.join(CLAIMED))?;
+        Ok(Pool {
+            home: home.to_owned(),
+            ..self
+        })
     }
 
     fn load(&mut self, check: impl FnOnce(&Record) -> anyhow::Result<()>) -> anyhow::Result<()> {
@@ -145,8 +181,7 @@ impl Pool {
         Some(entry)
     }
 
-    /// Checks a file, and cuts it to the size that it has in the tier.
-    pub(crate) fn prepare(&self, entry: &Entry, blocks: u32) -> anyhow::Result<(File, BlockMap)> {
+    fn check(&self, entry: &Entry, blocks: u32) -> anyhow::Result<(File, BlockMap)> {
         let file = self.open(
             self.directory.as_ref().context("no files were adopted")?,
             &name(entry),
@@ -161,6 +196,50 @@ impl Pool {
             crc32c::crc32c(&map.0) == entry.map_checksum,
             "its block map is corrupt"
         );
+        Ok((file, map))
+    }
+
+    /// Removes blocks from a standby's file. After a failure or at `hurry`, it gives up the file.
+    pub(crate) fn punch(&self, path: &str, mut holes: Vec<Range<u32>>, hurry: &CancellationToken) {
+        let Some(entry) = self.take(path) else { return };
+        holes.sort_unstable_by_key(|hole| hole.start);
+        holes.dedup_by(|next, hole| {
+            let is_adjacent = next.start <= hole.end;
+            if is_adjacent {
+                hole.end = hole.end.max(next.end);
+            }
+            is_adjacent
+        });
+        let punched = self.check(&entry, SEGMENT_BLOCKS).and_then(|(file, mut map)| {
+            for hole in holes {
+                ensure!(
+                    !hurry.is_cancelled() && hole != (0..SEGMENT_BLOCKS),
+                    "nothing of it can be used"
+                );
+                if hole.len() > ZEROED_BLOCKS {
+                    punch(&file, hole.clone())?;
+                } else {
+                    for block in hole.clone().filter(|block| map.has(*block)) {
+                        file.write_all_at(&[0; PAGE_SIZE], offset(block))?;
+                    }
+                }
+                map.clear_all(hole);
+            }
+            Ok(describe_segment(&file, path.to_owned(), map)?)
+        });
+        match punched {
+            Ok(entry) if entry.present > 0 => {
+                self.bytes.fetch_add(entry.bytes(), Relaxed);
+                self.entries().insert(path.to_owned(), entry);
+            }
+            // Deleting a large file takes long, so the agent does that with the standby's directory.
+            _ => drop(self.install(&entry, &self.home.join(name(&entry)))),
+        }
+    }
+
+    /// Checks a file, and cuts it to the size that it has in the tier.
+    pub(crate) fn prepare(&self, entry: &Entry, blocks: u32) -> anyhow::Result<(File, BlockMap)> {
+        let (file, map) = self.check(entry, blocks)?;
         if entry.stamp.length != offset(blocks) {
             file.set_len(offset(blocks))?;
         }
@@ -223,23 +302,78 @@ impl NextSet<'_> {
         if holes > 0 {
             file.write_all_at(&map.0, offset(blocks))?;
         }
-        let entry = Entry {
-            path: path.to_owned(),
-            stamp: stamp(&file)?,
-            blocks,
-            present: blocks - holes,
-            map_checksum: crc32c::crc32c(&map.0),
-        };
+        let entry = describe(&file, path.to_owned(), blocks, map)?;
         renameat(CWD, data.join(path), &self.directory, name(&entry))?;
         Ok(entry)
     }
 
+    fn create(&self, name: &str) -> io::Result<File> {
+        let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+        let file = File::from(openat(&self.directory, name, flags, Mode::RUSR | Mode::WUSR)?);
+        if file.metadata()?.uid() != self.pool.user {
+            fchown(
+                &file,
+                Some(self.pool.user),
+                Some(self.directory.metadata()?.gid()),
+            )?;
+        }
+        Ok(file)
+    }
+
+    /// A file of holes, with room for a whole segment and its map.
+    pub(crate) fn create_segment(&self) -> io::Result<File> {
+        const NEW: &str = "new";
+        let file = self.create(NEW)?;
+        file.set_len(offset(SEGMENT_BLOCKS) + SEGMENT_MAP_BYTES as u64)?;
+        renameat(
+            &self.directory,
+            NEW,
+            &self.directory,
+            stamp(&file)?.inode.to_string(),
+        )?;
+        Ok(file)
+    }
+
+    pub(crate) fn remove(&self, file: &File) -> io::Result<()> {
+        Ok(unlinkat(
+            &self.directory,
+            stamp(file)?.inode.to_string(),
+            AtFlags::empty(),
+        )?)
+    }
+
     pub(crate) fn publish(self, record: &Record) -> io::Result<()> {
-        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-        File::from(openat(&self.directory, RECORD, flags, Mode::RUSR | Mode::WUSR)?)
-            .write_all(&record.to_bytes())?;
+        self.create(RECORD)?.write_all(&record.to_bytes())?;
         fs::rename(self.pool.home.join(CLAIMED), self.pool.home.join(KEPT))
     }
+}
+
+/// An absent block must read as zeros.
+pub(crate) fn punch(file: &File, blocks: Range<u32>) -> io::Result<()> {
+    let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+    Ok(fallocate(
+        file,
+        flags,
+        offset(blocks.start),
+        offset(blocks.end - blocks.start),
+    )?)
+}
+
+/// Writes the map of a file from [`NextSet::create_segment`], which must not change afterwards.
+pub(crate) fn describe_segment(file: &File, path: String, mut map: BlockMap) -> io::Result<Entry> {
+    file.write_all_at(&map.0, offset(SEGMENT_BLOCKS))?;
+    map.0.resize(SEGMENT_MAP_BYTES, 0);
+    describe(file, path, SEGMENT_BLOCKS, &map)
+}
+
+fn describe(file: &File, path: String, blocks: u32, map: &BlockMap) -> io::Result<Entry> {
+    Ok(Entry {
+        path,
+        stamp: stamp(file)?,
+        blocks,
+        present: blocks - map.holes(),
+        map_checksum: crc32c::crc32c(&map.0),
+    })
 }
 
 fn name(entry: &Entry) -> PathBuf {

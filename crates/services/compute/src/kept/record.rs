@@ -24,6 +24,7 @@ pub(crate) type StopId = [u8; 16];
 pub(crate) struct Record {
     #[prost(message, required, tag = "1")]
     pub point: Point,
+    /// A [`StopId`], or a standby's last bytes of WAL.
     #[prost(bytes = "vec", tag = "2")]
     pub stop_id: Vec<u8>,
     #[prost(message, repeated, tag = "3")]
@@ -107,7 +108,7 @@ impl Record {
 }
 
 /// One bit for each block, lowest first: whether the file has it.
-#[derive(Debug, PartialEq)]
+#[derive(Debug, Default, PartialEq)]
 pub(crate) struct BlockMap(pub(super) Vec<u8>);
 
 impl BlockMap {
@@ -116,7 +117,31 @@ impl BlockMap {
     }
 
     pub(crate) fn has(&self, block: u32) -> bool {
-        self.0[block as usize / 8] & (1 << (block % 8)) != 0
+        self.0
+            .get(block as usize / 8)
+            .is_some_and(|byte| byte & (1 << (block % 8)) != 0)
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Extends the map with holes if necessary.
+    pub(crate) fn set(&mut self, block: u32) {
+        let index = block as usize / 8;
+        self.0
+            .resize(self.bytes().max((index + 1).next_power_of_two()), 0);
+        self.0[index] |= 1 << (block % 8);
+    }
+
+    /// Returns how many of the blocks it had.
+    pub(crate) fn clear_all(&mut self, blocks: std::ops::Range<u32>) -> u32 {
+        let mut cleared = 0;
+        for block in blocks.start..blocks.end.min(8 * self.bytes() as u32) {
+            cleared += u32::from(self.has(block));
+            self.clear(block);
+        }
+        cleared
     }
 
     pub(crate) fn clear(&mut self, block: u32) {
@@ -124,7 +149,9 @@ impl BlockMap {
     }
 
     pub(crate) fn holes(&self) -> u32 {
-        self.0.iter().map(|byte| byte.count_zeros()).sum()
+        let (words, rest) = self.0.as_chunks();
+        let words = words.iter().map(|word| u128::from_ne_bytes(*word).count_zeros());
+        words.chain(rest.iter().map(|byte| byte.count_zeros())).sum()
     }
 }
 

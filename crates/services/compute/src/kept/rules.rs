@@ -4,6 +4,9 @@ use lakebed_types::ForkNumber;
 
 use super::record::{Entry, Point, Record, Stamp, StopId};
 
+/// The most WAL that a primary reads to take over from a standby.
+pub(crate) const MAX_REMAINDER_BYTES: u64 = 32 << 20;
+
 /// A reason to fetch pages instead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Objection {
@@ -23,6 +26,8 @@ pub(crate) enum Objection {
     Lsn,
     #[error("the branch's WAL does not end with their stop")]
     History,
+    #[error("the standby was too far from the end of the branch's WAL")]
+    Remainder,
     #[error("the host has rebooted")]
     Boot,
     #[error("the file system was mounted again")]
@@ -49,7 +54,7 @@ fn raised<const N: usize>(rules: [(bool, Objection); N]) -> impl Iterator<Item =
 
 /// How a compute is configured.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Role {
+pub(crate) struct Role {
     pub is_enabled: bool,
     /// Its files can lack changes that it has replayed.
     pub is_replica: bool,
@@ -94,7 +99,7 @@ pub(crate) fn against_keeping_file(
 }
 
 /// A compute that has won its term.
-pub(super) struct Start<'a> {
+pub(crate) struct Start<'a> {
     pub role: Role,
     pub point: Point,
     /// An agent vouches for that.
@@ -122,6 +127,21 @@ pub(super) fn against_adopting(record: &Record, start: &Start<'_>) -> impl Itera
             Objection::UnknownMount,
         ),
     ]))
+}
+
+/// For a standby's record, whose stop ID is the WAL just before its LSN. The start's WAL begins at the same place.
+pub(crate) fn against_taking_over(record: &Record, start: &Start<'_>) -> impl Iterator<Item = Objection> {
+    let remainder = start.point.lsn.checked_sub(record.point.lsn);
+    let has_tail = !record.stop_id.is_empty() && start.wal.starts_with(&record.stop_id);
+    against_adopting(record, start)
+        .filter(|objection| !matches!(objection, Objection::Lsn | Objection::History))
+        .chain(raised([
+            (
+                remainder.is_none_or(|bytes| bytes > MAX_REMAINDER_BYTES),
+                Objection::Remainder,
+            ),
+            (!has_tail, Objection::History),
+        ]))
 }
 
 /// The file may be longer than `blocks_in_tier`, because Postgres extends relations without WAL.

@@ -2,6 +2,8 @@
 //!
 //! An adopted file must equal the tier's. It must also stay with its timeline and site, and respect the compute's configuration.
 
+mod standby;
+
 use std::collections::BTreeMap;
 
 use lakebed_types::ForkNumber;

@@ -31,6 +31,7 @@ use super::running::{Ended, Running};
 use crate::config::ComputeConfig;
 use crate::configuration::settings::Settings;
 use crate::files::{Files, server};
+use crate::kept::pool::Pool;
 use crate::limits::{self, Limits};
 use crate::local_cache::start_point::StartPoint;
 use crate::local_cache::{Evictor, LocalCache, PageWriter, Storage};
@@ -166,12 +167,13 @@ impl Instance {
         })
     }
 
-    /// Begins to serve the shim's requests for files and pages.
+    /// Begins to serve the shim's requests for files and pages. `warmed` has the files of a standby.
     pub(crate) fn serve_files(
         &self,
         backup: BaseBackup,
         old_wal: OldWal,
         start: StartKind,
+        warmed: Option<Pool>,
     ) -> anyhow::Result<Storage> {
         let config = &self.config;
         let cache = Arc::new(LocalCache::new(config));
@@ -179,7 +181,7 @@ impl Instance {
             self.spawn(cache.clone().note_delays(delays.clone()));
             self.spawn(super::delay_log::run(delays, config.log_path()));
         }
-        let kept = crate::kept::adopt(self, backup.pages.read_lsn());
+        let kept = warmed.unwrap_or_else(|| crate::kept::adopt(self, backup.pages.read_lsn()));
         let files = Files::new(
             (config.data_dir(), backup.on_demand, config.has_cache_limit()),
             self.owner(),

@@ -63,7 +63,7 @@ pub struct Run {
 }
 
 impl Run {
-    fn end(self) -> u32 {
+    pub fn end(self) -> u32 {
         self.first.saturating_add(self.count)
     }
 
@@ -203,6 +203,21 @@ impl List {
         let mut runs: Vec<_> = runs.collect();
         runs.dedup_by(|(next, hour), (run, at)| at == hour && run.absorb(*next, 0));
         List(runs)
+    }
+
+    /// The first `limit` pages of one kind of fork, in the order of fetching.
+    pub fn best(&self, fork: ForkNumber, limit: usize) -> List {
+        List::of(
+            self.ranked_runs()
+                .into_iter()
+                .filter(|(run, _)| run.rel.fork == fork),
+            limit,
+        )
+    }
+
+    /// In ascending order.
+    pub fn runs(&self) -> impl Iterator<Item = Run> {
+        self.0.iter().map(|(run, _)| *run)
     }
 
     /// How many pages it has.

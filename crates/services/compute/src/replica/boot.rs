@@ -111,7 +111,7 @@ async fn boot(config: ComputeConfig, position: Position) -> anyhow::Result<Repli
     let extension_files = ExtensionFiles::restore(&instance, log, None, false)?;
     let catalogue = backup.catalogue.clone();
     let old_wal = OldWal::new(branch.clone(), safekeepers.told(), owner);
-    let storage = instance.serve_files(backup, old_wal, StartKind::default())?;
+    let storage = instance.serve_files(backup, old_wal, StartKind::default(), None)?;
 
     let (report, progress) = watch::channel(Progress::new(lsn, Instant::now()));
     let feedback = Arc::new(Received::default());

@@ -8,10 +8,11 @@ use lakebed_wal::page::WalFormat;
 use lakebed_wal::stream::{RawRecord, WalDecoder};
 use lakebed_wal::writer::with_main_data;
 
+use super::source::{Reader, Records};
 use crate::platform::replica::Guard;
 
 /// See [`WalDecoder::with_blocks`].
-pub(super) const DECODER_BLOCK_BYTES: usize = 64 << 10;
+pub(crate) const DECODER_BLOCK_BYTES: usize = 64 << 10;
 
 /// The shutdown checkpoint, online checkpoint and end of recovery among the XLOG records.
 const WITH_TIMELINES: [u8; 3] = [0x00, 0x10, 0x90];
@@ -19,7 +20,7 @@ const WITH_TIMELINES: [u8; 3] = [0x00, 0x10, 0x90];
 const TIMELINES: std::ops::Range<usize> = 8..16;
 
 /// `xl_rmid`, without decoding the record.
-pub(super) fn resource_manager(record: &RawRecord) -> u8 {
+pub(crate) fn resource_manager(record: &RawRecord) -> u8 {
     record.bytes[17]
 }
 
@@ -47,8 +48,29 @@ impl Filter {
         }
     }
 
-    /// The LSN of the next byte to feed.
-    pub(super) fn fed_to(&self) -> Lsn {
+    /// Postgres would pause replay for good, and keep serving ever older data.
+    fn check_limits(&self, primary: &Parameters) -> anyhow::Result<()> {
+        let wanted = [
+            primary.max_connections,
+            primary.max_worker_processes,
+            primary.max_wal_senders,
+            primary.max_prepared_transactions,
+            primary.max_locks_per_transaction,
+        ];
+        for (((name, _), own), wanted) in STANDBY_LIMITS.into_iter().zip(self.limits).zip(wanted) {
+            ensure!(
+                i64::from(wanted) <= i64::from(own),
+                "the primary raised {name} to {wanted}, above this replica's {own}; the next start adopts the new value"
+            );
+        }
+        Ok(())
+    }
+}
+
+impl Reader for Filter {
+    type Output = Records;
+
+    fn fed_to(&self) -> Lsn {
         self.decoder.fed_to()
     }
 
@@ -56,7 +78,7 @@ impl Filter {
     ///
     /// # Errors
     /// The bytes are not WAL, or Postgres would stop replaying at one of the records.
-    pub(super) fn feed(&mut self, bytes: &[u8]) -> anyhow::Result<(Lsn, Vec<u8>)> {
+    fn feed(&mut self, bytes: &[u8]) -> anyhow::Result<Option<Records>> {
         let begin = self.decoder.position();
         self.decoder.feed(bytes);
         self.partial.extend_from_slice(bytes);
@@ -93,27 +115,9 @@ impl Filter {
         }
         let whole = (self.decoder.position().0 - begin.0) as usize;
         if whole == 0 {
-            return Ok((begin, Vec::new()));
+            return Ok(None);
         }
         let rest = self.partial.split_off(whole);
-        Ok((begin, std::mem::replace(&mut self.partial, rest)))
-    }
-
-    /// Postgres would pause replay for good, and keep serving ever older data.
-    fn check_limits(&self, primary: &Parameters) -> anyhow::Result<()> {
-        let wanted = [
-            primary.max_connections,
-            primary.max_worker_processes,
-            primary.max_wal_senders,
-            primary.max_prepared_transactions,
-            primary.max_locks_per_transaction,
-        ];
-        for (((name, _), own), wanted) in STANDBY_LIMITS.into_iter().zip(self.limits).zip(wanted) {
-            ensure!(
-                i64::from(wanted) <= i64::from(own),
-                "the primary raised {name} to {wanted}, above this replica's {own}; the next start adopts the new value"
-            );
-        }
-        Ok(())
+        Ok(Some((begin, std::mem::replace(&mut self.partial, rest))))
     }
 }

@@ -28,29 +28,29 @@ pub(super) type Client = SafekeeperClient<Channel>;
 
 /// The safekeepers of a branch, as the controllers last named them; cheap to clone.
 #[derive(Clone, Debug)]
-pub(super) struct Members {
-    pub(super) branch: Arc<Branch>,
+pub(crate) struct Members {
+    pub(crate) branch: Arc<Branch>,
     safekeepers: watch::Receiver<Safekeepers>,
     channels: Arc<Mutex<HashMap<String, Channel>>>,
 }
 
 /// What some safekeepers know to be committed.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Commits {
+pub(crate) struct Commits {
     /// Commit LSN and address, highest first.
     pub(super) reported: Vec<(Lsn, String)>,
     /// Whether they are a quorum. Otherwise the branch may be further.
-    pub(super) is_quorum: bool,
+    pub(crate) is_quorum: bool,
 }
 
 impl Commits {
-    pub(super) fn highest(&self) -> Lsn {
+    pub(crate) fn highest(&self) -> Lsn {
         self.reported.first().map_or(Lsn::INVALID, |(commit, _)| *commit)
     }
 }
 
 impl Members {
-    pub(super) fn new(branch: &Branch, safekeepers: watch::Receiver<Safekeepers>) -> Members {
+    pub(crate) fn new(branch: &Branch, safekeepers: watch::Receiver<Safekeepers>) -> Members {
         Members {
             branch: Arc::new(branch.clone()),
             safekeepers,
@@ -115,7 +115,7 @@ impl Members {
     }
 
     /// As [`Members::commits`], repeated until at least one safekeeper responds.
-    pub(super) async fn first_commits(&self) -> Commits {
+    pub(crate) async fn first_commits(&self) -> Commits {
         let mut logged = false;
         loop {
             let commits = self.commits().await;
@@ -158,7 +158,7 @@ impl Members {
     }
 
     /// Start and end of the last record that ends at or before `lsn`, which is committed.
-    pub(super) async fn last_record(&self, commits: &Commits, lsn: Lsn) -> anyhow::Result<(Lsn, Lsn)> {
+    pub(crate) async fn last_record(&self, commits: &Commits, lsn: Lsn) -> anyhow::Result<(Lsn, Lsn)> {
         let at_start = (self.branch.last_record_start, self.branch.start);
         if lsn <= self.branch.start {
             return Ok(at_start);

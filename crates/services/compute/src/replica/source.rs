@@ -14,7 +14,6 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use super::filter::Filter;
 use super::members::{Commits, Members, RETRY};
 use super::progress::Progress;
 
@@ -29,15 +28,30 @@ const MAX_PATIENCE: Duration = Duration::from_secs(30);
 const OVERTAKEN_IN_BACKLOG: Duration = Duration::from_secs(5);
 
 /// Whole records, and the LSN of their first byte.
-pub(super) type Records = (Lsn, Vec<u8>);
+pub(crate) type Records = (Lsn, Vec<u8>);
+
+/// Consumes the bytes of a [`Source`].
+pub(crate) trait Reader {
+    type Output;
+
+    /// The LSN of the next byte to feed.
+    fn fed_to(&self) -> Lsn;
+
+    /// The last bytes that were fed. A new stream must repeat them, to show that it has the same history.
+    fn tail(&self) -> &[u8] {
+        &[]
+    }
+
+    fn feed(&mut self, bytes: &[u8]) -> anyhow::Result<Option<Self::Output>>;
+}
 
 /// See the module header.
 #[derive(Debug)]
-pub(super) struct Source {
-    pub(super) members: Members,
-    pub(super) progress: watch::Sender<Progress>,
+pub(crate) struct Source {
+    pub(crate) members: Members,
+    pub(crate) progress: watch::Sender<Progress>,
     /// The latest poll.
-    pub(super) commits: watch::Sender<Commits>,
+    pub(crate) commits: watch::Sender<Commits>,
 }
 
 /// Why a stream was left.
@@ -49,7 +63,7 @@ enum Left {
 
 impl Source {
     /// Polls the commit LSN for ever.
-    pub(super) async fn poll(&self) -> Infallible {
+    pub(crate) async fn poll(&self) -> Infallible {
         loop {
             tokio::time::sleep(POLL).await;
             let commits = self.members.commits().await;
@@ -65,10 +79,10 @@ impl Source {
     }
 
     /// Sends records until the replica cannot follow any further.
-    pub(super) async fn stream(
+    pub(crate) async fn stream<R: Reader>(
         &self,
-        mut filter: Filter,
-        out: mpsc::Sender<Records>,
+        mut reader: R,
+        out: mpsc::Sender<R::Output>,
     ) -> anyhow::Result<Infallible> {
         let mut next = self
             .commits
@@ -84,16 +98,16 @@ impl Source {
             let untried = addresses.iter().find(|address| !failed.contains(*address));
             let random = &addresses[rand::random_range(0..addresses.len())];
             let address = next.take().unwrap_or_else(|| untried.unwrap_or(random).clone());
-            let before = filter.fed_to();
-            let left = self.follow(&address, patience, &mut filter, &out).await?;
-            if filter.fed_to() > before {
+            let before = reader.fed_to();
+            let left = self.follow(&address, patience, &mut reader, &out).await?;
+            if reader.fed_to() > before {
                 failed.clear();
                 lacking.clear();
             }
             let status = match left {
                 Left::Overtaken(by) => {
                     // A first chunk from object storage may be slow everywhere.
-                    patience = if filter.fed_to() > before {
+                    patience = if reader.fed_to() > before {
                         OVERTAKEN_AT_FIRST
                     } else {
                         MAX_PATIENCE.min(patience * 2)
@@ -103,7 +117,7 @@ impl Source {
                 }
                 Left::Failed(status) => status,
             };
-            let (at, error) = (filter.fed_to(), status.message());
+            let (at, error) = (reader.fed_to(), status.message());
             if matches!(status.code(), Code::OutOfRange | Code::Unimplemented) {
                 lacking.insert(address.clone());
             }
@@ -123,16 +137,17 @@ impl Source {
         }
     }
 
-    async fn follow(
+    async fn follow<R: Reader>(
         &self,
         address: &str,
         mut grace: Duration,
-        filter: &mut Filter,
-        out: &mpsc::Sender<Records>,
+        reader: &mut R,
+        out: &mpsc::Sender<R::Output>,
     ) -> anyhow::Result<Left> {
+        let mut known = reader.tail().to_vec();
         let request = v1::FollowWalRequest {
             timeline: Some(self.members.timeline()),
-            begin_lsn: filter.fed_to().0,
+            begin_lsn: reader.fed_to().0 - known.len() as u64,
         };
         let mut client = self.members.client(address)?;
         let mut stream = tokio::select! {
@@ -141,13 +156,13 @@ impl Source {
                 Ok(opened) => opened.into_inner(),
                 Err(status) => return Ok(Left::Failed(status)),
             },
-            by = self.overtaken(address, filter.fed_to(), grace) => return Ok(Left::Overtaken(by)),
+            by = self.overtaken(address, reader.fed_to(), grace) => return Ok(Left::Overtaken(by)),
         };
         loop {
             let message = tokio::select! {
                 biased;
                 message = stream.message() => message,
-                by = self.overtaken(address, filter.fed_to(), grace) => return Ok(Left::Overtaken(by)),
+                by = self.overtaken(address, reader.fed_to(), grace) => return Ok(Left::Overtaken(by)),
             };
             let chunk = match message {
                 Ok(Some(chunk)) => chunk,
@@ -156,7 +171,7 @@ impl Source {
             };
             let end = chunk.begin_lsn.saturating_add(chunk.wal.len() as u64);
             ensure!(
-                chunk.begin_lsn == filter.fed_to().0 && end <= chunk.commit_lsn,
+                chunk.begin_lsn == reader.fed_to().0 - known.len() as u64 && end <= chunk.commit_lsn,
                 "safekeeper {address} sent WAL at {} that is out of order or not committed",
                 Lsn(chunk.begin_lsn)
             );
@@ -168,9 +183,14 @@ impl Source {
             };
             self.progress
                 .send_modify(|progress| progress.note_commit(announced, Instant::now().into_std()));
-            let records = filter.feed(&chunk.wal)?;
-            if !records.1.is_empty() {
-                out.send(records).await.context("the WAL sender stopped")?;
+            let (repeated, new) = chunk.wal.split_at(known.len().min(chunk.wal.len()));
+            ensure!(
+                known.drain(..repeated.len()).as_slice() == repeated,
+                "safekeeper {address} has other WAL before {} than was received earlier",
+                reader.fed_to()
+            );
+            if let Some(records) = reader.feed(new)? {
+                out.send(records).await.ok().context("the WAL sender stopped")?;
             }
         }
     }

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use anyhow::{Context, anyhow};
+use futures::future::OptionFuture;
 use lakebed_control_client::branch::Branch;
 use lakebed_control_client::endpoint::{FIRST_XID, FORCE_ISOLATION};
 use lakebed_control_client::unanswered::Unanswered;
@@ -46,6 +47,7 @@ use crate::metrics::Metrics;
 use crate::old_wal::OldWal;
 use crate::platform::primary::Check;
 use crate::platform::upgraded;
+use crate::standby::takeover::Takeover;
 
 /// A request to stop, as a start sees it.
 #[derive(Default)]
@@ -91,6 +93,7 @@ pub(super) async fn boot(
     }
     let (commit, written) = CommitPath::start_proposer(&instance, members)?;
     let won = win(&mut commit.standing.clone()).await?;
+    let takeover = Takeover::begin(&instance, won, &commit.standing);
     let (at, history) = lease_boot_point(&instance, &commit, won, still_named).await?;
 
     let backup = instance.base_backup(at, history).await?;
@@ -123,7 +126,8 @@ pub(super) async fn boot(
         Some((at.term, commit.standing.clone(), config_files.released.clone())),
         !start.is_clean,
     )?;
-    let storage = instance.serve_files(backup, old_wal, start)?;
+    let warmed = OptionFuture::from(takeover.map(Takeover::finish)).await;
+    let storage = instance.serve_files(backup, old_wal, start, warmed)?;
     let (set_page_images, page_images) = watch::channel(None);
     if commit.acks.winding_down.is_cancelled() {
         return Err(wound_down(&commit.standing));

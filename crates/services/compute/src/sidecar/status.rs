@@ -55,6 +55,11 @@ impl Inspect {
         crate::lifecycle::progress::source(self.running.clone(), Some(self.metrics.commit.acks.clone()))
     }
 
+    /// Stores the list of pages that it has used, for its standby.
+    pub async fn save_prewarm_list(&self) {
+        self.running.prewarm.save().await;
+    }
+
     /// Its limits on database size and local disk.
     pub fn limits(&self) -> crate::limits::Limits {
         self.running.storage.limits.clone()
