@@ -671,6 +671,26 @@ tests:
       - eval_time: 1m
         alertname: LakebedLimitNear
         exp_alerts: []
+  - name: LakebedStandbyCold fires
+    interval: 1m
+    input_series:
+      - {series: 'lakebed_standby_warm{job="lakebed",instance="n",endpoint="e"}', values: '0+0x60'}
+    alert_rule_test:
+      - eval_time: 16m
+        alertname: LakebedStandbyCold
+        exp_alerts:
+          - exp_labels: {job: lakebed, endpoint: e, severity: warning}
+            exp_annotations:
+              summary: "Endpoint e has no warm standby"
+              runbook_url: file:///usr/share/doc/lakebed/docs/runbook.md#lakebedstandbycold
+  - name: LakebedStandbyCold stays quiet
+    interval: 1m
+    input_series:
+      - {series: 'lakebed_standby_warm{job="lakebed",instance="n",endpoint="e"}', values: '0+0x10 1+0x50'}
+    alert_rule_test:
+      - eval_time: 16m
+        alertname: LakebedStandbyCold
+        exp_alerts: []
   - name: LakebedFileDescriptorsLow fires
     interval: 1m
     input_series:

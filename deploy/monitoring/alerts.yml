@@ -224,6 +224,13 @@ groups:
         annotations:
           summary: "Tenant {{ $labels.tenant }} uses {{ $value | humanizePercentage }} of its limit on {{ $labels.limit }}"
           runbook_url: file:///usr/share/doc/lakebed/docs/runbook.md#lakebedlimitnear
+      - alert: LakebedStandbyCold
+        expr: max without (instance, zone) (lakebed_standby_warm) == 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Endpoint {{ $labels.endpoint }} has no warm standby"
+          runbook_url: file:///usr/share/doc/lakebed/docs/runbook.md#lakebedstandbycold
       - alert: LakebedClockSkew
         expr: abs(lakebed_node_clock_offset_seconds - on (job) group_left quantile by (job) (0.5, lakebed_node_clock_offset_seconds)) > 1
         for: 10m

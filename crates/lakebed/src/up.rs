@@ -184,7 +184,12 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
         };
         let is_direct = args.pg_port.is_some() || main.endpoint.is_empty();
         let connection = if is_direct {
-            main_branch::start_direct(&agent, directory.postgres.port).await
+            match main_branch::start_direct(&agent, directory.postgres.port).await {
+                Err(error) if error.is::<main_branch::AtLimit>() => {
+                    main_branch::start_endpoint(&agent, &layout, &main.endpoint, gateway).await
+                }
+                started => started,
+            }
         } else {
             // Earlier releases printed this port, and applications have stored it.
             if args.listen.is_none() {
@@ -222,8 +227,10 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
             );
         }
         if let Some(password) = &password {
-            let set = main_branch::set_password(&layout, &main.endpoint, password).await;
-            set.context("cannot set the password of branch main")?;
+            match main_branch::set_password(&layout, &main.endpoint, password).await {
+                Err(error) if error.is::<main_branch::AtLimit>() => warn_of_password(),
+                set => set.context("cannot set the password of branch main")?,
+            }
         }
         Ok((Some(connection), gateway))
     };

@@ -85,6 +85,7 @@ mod settings;
 mod sick_nodes;
 mod slot_position;
 mod split;
+mod standby;
 mod state;
 mod stateless;
 mod store_outage;

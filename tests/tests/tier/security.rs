@@ -1,6 +1,7 @@
 //! TLS, tokens and the audit log on a deployed cluster.
 
 mod audit;
+mod branch_tokens;
 mod foreign;
 mod login;
 mod matrix;

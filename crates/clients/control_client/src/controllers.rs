@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | [`Controllers::call`] | at most once; the next call fails over | any request |
 //! | [`Controllers::call_idempotent`] | to one controller after another, until one responds | requests that may be applied twice |
+//! | [`Controllers::call_hedged`] | as `call`, and to the others while that controller is silent | the same, if a refusal must not wait for the others |
 //! | [`Controllers::connect`] | only `GetMember` | a command that makes several calls to one controller |
 
 use std::collections::HashMap;
@@ -19,7 +20,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 use crate::controller::{Client, told};
-use crate::hedge::first_success;
+use crate::hedge::{HEDGE_DELAY, first_success};
 
 /// Metadata of a `GetMember` request: a controller that knows a leader responds only once a majority has confirmed one.
 pub const CONFIRM_LEADER: &str = lakebed_proto::metadata::CONFIRM_LEADER;
@@ -27,11 +28,21 @@ pub const CONFIRM_LEADER: &str = lakebed_proto::metadata::CONFIRM_LEADER;
 /// How long a controller may take to report its leader.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The controller that last succeeded in a search by any client of this process.
+static LAST_RESPONDER: Mutex<String> = Mutex::new(String::new());
+
+/// Puts a controller first that has recently responded to this process, so that a new client does not wait for a silent one.
+pub fn responsive_first(mut addresses: Vec<String>) -> Vec<String> {
+    let last = lock(&LAST_RESPONDER);
+    addresses.sort_by_key(|address| *address != *last);
+    addresses
+}
+
 /// Keeps its connections until they fail.
 pub struct Controllers {
     addresses: Vec<String>,
     /// Where [`Controllers::call`] sends.
-    chosen: Mutex<Option<Client>>,
+    chosen: Mutex<Option<(String, Client)>>,
     pool: Mutex<Pool>,
 }
 
@@ -95,12 +106,12 @@ impl Controllers {
     {
         let attempt = async {
             let known = lock(&self.chosen).clone();
-            let client = match known {
-                Some(client) => client,
+            let (_, client) = match known {
+                Some(chosen) => chosen,
                 None => {
                     let connected = self.connect().await;
-                    let (_, client) = connected.map_err(|error| Status::unavailable(error.to_string()))?;
-                    lock(&self.chosen).insert(client).clone()
+                    let chosen = connected.map_err(|error| Status::unavailable(error.to_string()))?;
+                    lock(&self.chosen).insert(chosen).clone()
                 }
             };
             request(client).await
@@ -117,6 +128,44 @@ impl Controllers {
             *lock(&self.chosen) = None;
         }
         Err(failure)
+    }
+
+    /// As [`call`](Self::call), for a request that may be applied twice. While the chosen controller is silent, the others get it
+    /// too, and one that succeeds is chosen instead.
+    ///
+    /// # Errors
+    /// Those of the chosen controller.
+    pub async fn call_hedged<T, F>(
+        &self,
+        timeout: Duration,
+        request: impl Fn(Client) -> F,
+    ) -> Result<T, Status>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        let chosen = lock(&self.chosen).clone();
+        let elsewhere = async {
+            // Without one, `call` itself searches.
+            let (silent, _) = chosen?;
+            tokio::time::sleep(HEDGE_DELAY).await;
+            let mut others = self.addresses.clone();
+            others.retain(|address| *address != silent);
+            let send = |_: String, channel: Channel| {
+                let client = Client::new(channel);
+                let response = request(client.clone());
+                async move { response.await.map(|response| (client, response)) }
+            };
+            let (address, result) = self.hedge_among(others, timeout, send, |_| false).await;
+            let (client, response) = result.ok()?;
+            lock(&self.pool).connections.remove(&silent);
+            *lock(&self.chosen) = Some((address, client));
+            Some(response.into_inner())
+        };
+        tokio::select! {
+            biased;
+            result = self.call(timeout, &request) => result,
+            Some(response) = Box::pin(elsewhere) => Ok(response),
+        }
     }
 
     /// Tries the controllers until one succeeds or fails with a status that `is_final`. Each has `timeout`, and a slow one
@@ -146,7 +195,21 @@ impl Controllers {
     where
         F: Future<Output = Result<T, Status>>,
     {
-        let (mut order, preferred) = (self.addresses.clone(), lock(&self.pool).preferred.clone());
+        self.hedge_among(self.addresses.clone(), timeout, request, is_final)
+            .await
+    }
+
+    async fn hedge_among<T, F>(
+        &self,
+        mut order: Vec<String>,
+        timeout: Duration,
+        request: impl Fn(String, Channel) -> F,
+        is_final: fn(&Status) -> bool,
+    ) -> (String, Result<T, Status>)
+    where
+        F: Future<Output = Result<T, Status>>,
+    {
+        let preferred = lock(&self.pool).preferred.clone();
         order.sort_by_key(|address| *address != preferred);
         let attempt = |address: &String| {
             let (address, request) = (address.clone(), &request);
@@ -173,6 +236,7 @@ impl Controllers {
                     pool.connections.remove(passed);
                 }
                 pool.preferred.clone_from(&address);
+                lock(&LAST_RESPONDER).clone_from(&address);
                 (address, Ok(response))
             }
             Some(Err((address, status))) => (address, Err(status)),

@@ -6,7 +6,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 
 /// A controller that has not answered after this long may be frozen or partitioned, so the next one is asked as well.
-const HEDGE_DELAY: Duration = Duration::from_millis(300);
+pub(crate) const HEDGE_DELAY: Duration = Duration::from_millis(300);
 
 /// Asks the controllers in order until one succeeds or fails with an error that `is_final`. Returns the last error
 /// otherwise, and none if there is no controller. The caller limits the time.

@@ -34,6 +34,7 @@ pub mod recoveries;
 pub mod registration;
 pub mod tenant;
 pub mod ticks;
+pub mod tokens;
 pub mod trust;
 pub mod unanswered;
 pub mod workers;

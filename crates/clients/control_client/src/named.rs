@@ -14,7 +14,7 @@ use tonic::{Code, Extensions, Request, Status};
 
 use crate::branch::Branch;
 use crate::controller::{Client, DELETED, told};
-use crate::controllers::Controllers;
+use crate::controllers::{Controllers, responsive_first};
 use crate::unanswered::Unanswered;
 
 /// How long controllers may take at the start.
@@ -69,6 +69,11 @@ pub struct Named {
 }
 
 impl Named {
+    /// A new client of the controllers, which begins with one that has recently responded.
+    pub fn client(&self) -> Controllers {
+        Controllers::new(responsive_first(self.controllers.clone()))
+    }
+
     /// The branch, when controllers may just be starting.
     ///
     /// # Errors
@@ -106,10 +111,7 @@ impl Named {
         let deadline = tokio::time::Instant::now() + RESOLVE;
         let mut logged = String::new();
         loop {
-            match self
-                .describe(&Controllers::new(self.controllers.clone()), read_only, metadata)
-                .await
-            {
+            match self.describe(&self.client(), read_only, metadata).await {
                 Ok(found) => return check_token(&found.0, read_only).map(|()| found),
                 Err((error, true)) => return Err(error),
                 Err((error, _)) if tokio::time::Instant::now() > deadline => {
@@ -168,8 +170,7 @@ impl Named {
     /// # Errors
     /// The last controller's error, and whether it is permanent.
     pub async fn resolve_as(&self, read_only: bool) -> Result<Branch, (anyhow::Error, bool)> {
-        self.resolve_with(&Controllers::new(self.controllers.clone()), read_only)
-            .await
+        self.resolve_with(&self.client(), read_only).await
     }
 
     /// As [`resolve_as`](Self::resolve_as), over connections that the caller keeps.
@@ -201,7 +202,7 @@ impl Named {
                 .resolve_time(request.clone())
                 .await
         };
-        let controllers = Controllers::new(self.controllers.clone());
+        let controllers = self.client();
         let is_final = |status: &Status| status.code() == Code::OutOfRange;
         match controllers.hedge(RESOLVE, resolve, is_final).await.1 {
             Ok(resolved) => Ok(Some(resolved.into_inner())),

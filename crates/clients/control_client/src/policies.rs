@@ -6,6 +6,7 @@ use std::time::Duration;
 use lakebed_proto::endpoint_policy::MAX_NAMES;
 use lakebed_proto::v1;
 use lakebed_proto::v1::endpoint_policies_client::EndpointPoliciesClient;
+use lakebed_proto::v1::tenant_limits_client::TenantLimitsClient;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
@@ -84,10 +85,10 @@ pub async fn create(
     }
     let mut request = v1::CreateEndpointWithPolicyRequest::default();
     (request.endpoint, request.policy) = (Some(endpoint), Some(policy));
-    EndpointPoliciesClient::new(channel)
+    let result = EndpointPoliciesClient::new(channel.clone())
         .create_endpoint_with_policy(request)
-        .await
-        .map_err(explain)
+        .await;
+    confirm(channel, policy, result.map_err(explain)?).await
 }
 
 /// Changes an endpoint. Without a change of its policy, this works with any release.
@@ -104,10 +105,47 @@ pub async fn update(
     }
     let mut request = v1::UpdateEndpointWithPolicyRequest::default();
     (request.name, request.change, request.policy) = (update.name, update.change, Some(policy));
-    EndpointPoliciesClient::new(channel)
+    let result = EndpointPoliciesClient::new(channel.clone())
         .update_endpoint_with_policy(request)
-        .await
-        .map_err(explain)
+        .await;
+    confirm(channel, policy, result.map_err(explain)?).await
+}
+
+/// Release 0.3.0 ignores the option for a standby.
+async fn confirm(
+    channel: Channel,
+    change: v1::EndpointPolicyChange,
+    response: Response<v1::EndpointInfo>,
+) -> Result<Response<v1::EndpointInfo>, Status> {
+    if change.standby == Some(true) {
+        let policies = Policies::fetch(channel, std::slice::from_ref(response.get_ref())).await?;
+        if policies
+            .of(response.get_ref())
+            .is_some_and(|it| it.standby.is_none())
+        {
+            return Err(explain(Status::unimplemented("")));
+        }
+    }
+    Ok(response)
+}
+
+/// Changes a tenant's limits, which include the default of a policy that release 0.3.0 ignores.
+///
+/// # Errors
+/// The controller's refusal.
+pub async fn set_limits(
+    channel: Channel,
+    request: v1::SetLimitsRequest,
+) -> Result<v1::LimitsOfTenant, Status> {
+    let has_default = request.local_disk_bytes.is_some_and(|it| it.value.is_some());
+    let limits = TenantLimitsClient::new(channel)
+        .set_limits(request)
+        .await?
+        .into_inner();
+    match has_default && limits.local_disk_bytes == 0 {
+        true => Err(explain(Status::unimplemented(""))),
+        false => Ok(limits),
+    }
 }
 
 /// The readers behind a name, if it is a read-only name. The caller limits the time.

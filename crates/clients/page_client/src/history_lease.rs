@@ -14,6 +14,7 @@ use lakebed_control_client::branch::{Branch, ShardAddress};
 use lakebed_control_client::unanswered::Unanswered;
 use lakebed_proto::v1::pageserver_client::PageserverClient;
 use lakebed_proto::{connect, convert, v1};
+use lakebed_transport::Backoff;
 use lakebed_types::{Lsn, Term};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
@@ -28,6 +29,10 @@ const START: Duration = Duration::from_secs(120);
 const PATIENCE: Duration = Duration::from_secs(10);
 /// Pause before a shard that did not answer is asked again.
 const RETRY: Duration = Duration::from_millis(200);
+/// The first such pause at a start, when a shard's new owner may be about to attach it.
+const FIRST_RETRY: Duration = Duration::from_millis(25);
+/// How often a start that waits for a shard asks whether it has moved, besides the periodic lookups.
+const EXTRA_LOOKUPS: usize = 25;
 /// How long it may take to give it back.
 const RELEASE: Duration = Duration::from_secs(2);
 /// It is renewed so often in its time.
@@ -106,7 +111,10 @@ impl HistoryLease {
 
     async fn begin(&mut self, shards: usize) -> anyhow::Result<()> {
         let granted = try_join_all((0..shards).map(|index| self.first(index)));
-        let granted = tokio::time::timeout(START, granted).await;
+        let granted = tokio::select! {
+            granted = tokio::time::timeout(START, granted) => granted,
+            never = self.look_for_moves() => match never {},
+        };
         let granted = granted
             .with_context(|| format!("not every shard granted a lease of {}", self.at))
             .context(Unanswered)??;
@@ -120,6 +128,15 @@ impl HistoryLease {
             more.take_of_more(shards, &stopped).await;
         }));
         Ok(())
+    }
+
+    /// A silent pageserver causes no error that would prompt a lookup.
+    async fn look_for_moves(&self) -> std::convert::Infallible {
+        for _ in 0..EXTRA_LOOKUPS {
+            tokio::time::sleep(RETRY).await;
+            self.stale.notify_one();
+        }
+        std::future::pending().await
     }
 
     fn spawn_renewal(&self, index: usize, (time, pause): (Duration, Duration), stop: &CancellationToken) {
@@ -184,7 +201,7 @@ impl HistoryLease {
 
     /// The first grant of a shard.
     async fn first(&self, index: usize) -> anyhow::Result<Duration> {
-        let mut complained = false;
+        let (mut backoff, mut complained) = (Backoff::new(FIRST_RETRY, RETRY), false);
         loop {
             match self.ask(index, false).await {
                 Ok(time) => return Ok(time),
@@ -201,7 +218,7 @@ impl HistoryLease {
                 Err(_) => {}
             }
             self.stale.notify_one();
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(backoff.next_delay()).await;
         }
     }
 

@@ -85,7 +85,7 @@ impl Follower {
     /// by all who know the branch by its name. A restore refuses while somebody writes, but may not have seen one who just began.
     pub async fn run(mut self, stop: CancellationToken) {
         let (mut reported, mut trouble) = (Generation::default(), false);
-        let controllers = Controllers::new(self.named.controllers.clone());
+        let controllers = self.named.client();
         let mut earliest = Instant::now();
         loop {
             tokio::select! {

@@ -57,6 +57,7 @@ pub mod liveness;
 mod lookup;
 pub mod name;
 pub mod operation;
+pub mod owners;
 pub mod plan;
 pub mod platforms;
 pub mod policies;

@@ -11,11 +11,14 @@ use serde::{Deserialize, Serialize};
 use crate::endpoint::EndpointName;
 use crate::entry::{LogEntry, UpgradeStep};
 use crate::operation::{Kind, Operation, Operations, Phase};
+use crate::owners::Owners;
+use crate::state::is_default;
 use crate::{Change, Command, Outcome, Rejection, State, Tenant};
 
 /// Refuses a further branch.
 pub const TOO_MANY_BRANCHES: Rejection = Rejection::Invalid(
-    "the tenant has reached its limit on branches; delete one, or raise the limit with `lakebed tenant limits TENANT --branches N`",
+    "the tenant has reached its limit on branches; delete one, or raise the limit with `lakebed tenant limits TENANT --branches N`. \
+     `lakebed psql --at`, `restore` and `branch undelete` work at any limit",
 );
 /// Refuses a further compute.
 pub const TOO_MANY_COMPUTES: Rejection = Rejection::Invalid(
@@ -33,6 +36,9 @@ pub struct Limits {
     pub branches: u64,
     /// On endpoints that run.
     pub computes: u64,
+    /// On the local files of a new branch whose parent has no such limit. It needs format 10.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub local_disk_bytes: u64,
 }
 
 /// Counts an endpoint as running.
@@ -63,16 +69,27 @@ pub enum LimitChange {
     },
     /// Grants or renews a permit for a start.
     Admit(EndpointName),
-    /// Grants a permit, even above the limit, to an endpoint that already runs.
+    /// Grants a permit, even above the limit, to an endpoint that already runs or is exempt.
     Count(EndpointName),
     /// Takes back this permit of an endpoint that was found stopped in this generation.
     Release(EndpointName, Permit, u64),
+    /// Changes [`Limits::local_disk_bytes`].
+    LocalDisk(u64),
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Row {
     limits: Limits,
     permits: BTreeMap<EndpointName, Permit>,
+    /// One of the tenant's [`Owners`] limits its computes.
+    #[serde(default, skip_serializing_if = "is_default")]
+    counts_for_owners: bool,
+}
+
+impl Row {
+    fn counts_computes(&self) -> bool {
+        self.limits.computes > 0 || self.counts_for_owners
+    }
 }
 
 /// A row for each tenant that has a limit, with at most one permit for each endpoint.
@@ -159,19 +176,25 @@ impl TenantLimits {
 
     /// The permits of a tenant that limits computes.
     pub fn permits_of(&self, tenant: TenantId) -> Option<&BTreeMap<EndpointName, Permit>> {
-        let row = self.0.get(&tenant).filter(|row| row.limits.computes > 0);
+        let row = self.0.get(&tenant).filter(|row| row.counts_computes());
         row.map(|row| &row.permits)
     }
 
-    /// Whether [`LimitChange::Admit`] would be accepted.
+    /// Whether the tenant's own limit allows a start.
     pub fn admits(&self, state: &State, operations: &Operations, id: TenantId, name: &EndpointName) -> bool {
         let (Some(permits), Some(tenant)) = (self.permits_of(id), state.tenants.get(&id)) else {
             return true;
         };
         permits.contains_key(name)
-            || (permits.len() as u64) < self.of(id).computes
+            || !(1..=permits.len() as u64).contains(&self.of(id).computes)
             || endpoints_of(tenant)
                 .any(|(own, timeline, _)| own == name && is_needed(operations, tenant, timeline, name))
+    }
+
+    /// Whether a tenant has reached its limit on branches.
+    pub fn is_full(&self, state: &State, id: TenantId) -> bool {
+        let (limit, tenant) = (self.of(id).branches, state.tenants.get(&id));
+        limit > 0 && tenant.is_some_and(|tenant| count_branches(state, tenant) >= limit)
     }
 
     /// Refuses an entry that would exceed the limit on branches.
@@ -194,11 +217,7 @@ impl TenantLimits {
             }
             _ => None,
         };
-        let is_full = |id: TenantId| {
-            let (limit, tenant) = (self.of(id).branches, state.tenants.get(&id));
-            limit > 0 && tenant.is_some_and(|tenant| count_branches(state, tenant) >= limit)
-        };
-        match growing.is_some_and(is_full) {
+        match growing.is_some_and(|id| self.is_full(state, id)) {
             true => Err(TOO_MANY_BRANCHES),
             false => Ok(()),
         }
@@ -234,17 +253,16 @@ impl TenantLimits {
                     database_bytes: database_bytes.unwrap_or(row.limits.database_bytes),
                     branches: branches.unwrap_or(row.limits.branches),
                     computes: computes.unwrap_or(row.limits.computes),
+                    ..row.limits
                 };
-                if before.limits.computes == 0 {
+                if !before.counts_computes() {
                     let counted = running
                         .iter()
                         .filter_map(|name| Some((name.clone(), find(name).ok()?.1)));
                     row.permits = counted.collect();
                 }
             }
-            LimitChange::Admit(name) if !self.admits(state, operations, id, &name) => {
-                return Err(TOO_MANY_COMPUTES);
-            }
+            LimitChange::LocalDisk(bytes) => row.limits.local_disk_bytes = bytes,
             LimitChange::Admit(name) | LimitChange::Count(name) => {
                 let (_, permit) = find(&name)?;
                 row.permits.insert(name, permit);
@@ -257,7 +275,7 @@ impl TenantLimits {
                 }
             }
         }
-        if row.limits.computes == 0 {
+        if !row.counts_computes() {
             row.permits.clear();
         }
         if row == before {
@@ -270,16 +288,25 @@ impl TenantLimits {
         Ok(Outcome::Applied)
     }
 
-    pub(crate) fn settle(&mut self, state: &State) {
+    /// [`settle`](Self::settle) undoes it when no owner has a limit.
+    pub(crate) fn count_for_owners(&mut self, tenant: TenantId) {
+        self.0.entry(tenant).or_default().counts_for_owners = true;
+    }
+
+    pub(crate) fn settle(&mut self, state: &State, owners: &Owners) {
         self.0.retain(|id, row| {
             let Some(tenant) = state.tenants.get(id) else {
                 return false;
             };
+            row.counts_for_owners = owners.limit_computes(*id);
+            if !row.counts_computes() {
+                row.permits.clear();
+            }
             if !row.permits.is_empty() {
                 let names: BTreeSet<_> = endpoints_of(tenant).map(|(name, ..)| name).collect();
                 row.permits.retain(|name, _| names.contains(name));
             }
-            true
+            !is_default(row)
         });
     }
 

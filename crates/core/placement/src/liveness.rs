@@ -134,12 +134,18 @@ impl<K: Ord + Clone> Table<K> {
         });
         (record.last, record.heartbeat) = (now, heartbeat);
         if was_down {
-            record.up_since = now;
-            record
-                .outages
-                .retain(|ended| now.saturating_sub(*ended) < OUTAGE_MEMORY);
-            record.outages.push_front(now);
-            record.outages.truncate(MAX_OUTAGES);
+            record.end_outage(now);
+        }
+    }
+
+    /// Counts a silence that has just ended as an outage, although it was shorter than the timeout.
+    pub fn count_outage(&mut self, node: &K, now: Duration) {
+        if let Some(record) = self
+            .nodes
+            .get_mut(node)
+            .filter(|it| now.saturating_sub(it.up_since) > Duration::from_secs(1))
+        {
+            record.end_outage(now);
         }
     }
 
@@ -189,6 +195,14 @@ impl Liveness {
 }
 
 impl Record {
+    fn end_outage(&mut self, now: Duration) {
+        self.up_since = now;
+        self.outages
+            .retain(|ended| now.saturating_sub(*ended) < OUTAGE_MEMORY);
+        self.outages.push_front(now);
+        self.outages.truncate(MAX_OUTAGES);
+    }
+
     fn timeout(&self, timeouts: &Timeouts) -> Duration {
         match self.heartbeat.slow {
             true => timeouts.down.max(SLOW_HEARTBEAT_TIMEOUT),

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use lakebed_types::{TenantId, TimelineId};
 use serde::{Deserialize, Serialize};
 
+use crate::Name;
 use crate::endpoint::{EndpointChange, EndpointName, Located, MAX_PER_BRANCH, Mode};
 use crate::state::is_default;
 use crate::{Outcome, Rejection, State};
@@ -35,6 +36,9 @@ pub struct Policy {
     pub readers: u32,
     /// A reader that is further behind gets no new sessions. `None` for the default, 0 for no limit.
     pub max_lag_ms: Option<u64>,
+    /// Another agent is ready to take over a primary. It needs format 10.
+    #[serde(skip_serializing_if = "is_default")]
+    pub standby: bool,
 }
 
 /// Creates or configures an endpoint, and sets its policy.
@@ -54,6 +58,10 @@ impl PolicyChange {
             before,
             policy,
         }
+    }
+
+    pub(crate) fn has_standby(&self) -> bool {
+        self.policy.standby || self.before.is_some_and(|(_, before)| before.standby)
     }
 
     /// Replaces only the policy.
@@ -79,6 +87,9 @@ struct Row {
     /// Of a primary with readers, unless its branch is deleted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     group: Option<Box<Group>>,
+    /// The agent that stands by.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    standby: Option<Name>,
 }
 
 impl Row {
@@ -89,6 +100,7 @@ impl Row {
             policy: Policy::default(),
             is_reader: false,
             group: None,
+            standby: None,
         }
     }
 }
@@ -108,6 +120,27 @@ impl Policies {
     /// An endpoint's policy.
     pub fn of(&self, found: Located<'_>) -> Policy {
         self.row(found).map(|row| row.policy).unwrap_or_default()
+    }
+
+    /// The agent that stands by for a timeline's primary.
+    pub fn standby(&self, timeline: TimelineId) -> Option<&Name> {
+        self.0
+            .get(&timeline)?
+            .values()
+            .find_map(|row| row.standby.as_ref())
+    }
+
+    pub(crate) fn place_standby(&mut self, timeline: TimelineId, agent: Option<Name>) -> Outcome {
+        let mut rows = self
+            .0
+            .get_mut(&timeline)
+            .into_iter()
+            .flat_map(BTreeMap::values_mut);
+        let Some(row) = rows.find(|row| row.policy.standby && row.standby != agent) else {
+            return Outcome::Unchanged;
+        };
+        row.standby = agent;
+        Outcome::Applied
     }
 
     /// The primary, if this endpoint is one of its readers.
@@ -184,6 +217,11 @@ impl Policies {
                 "readers and their maximum lag are options of a branch's primary endpoint",
             ));
         }
+        if mode != Mode::Primary && policy.standby {
+            return Err(Rejection::Invalid(
+                "only a branch's primary endpoint can have a standby",
+            ));
+        }
         if policy.readers > 0 {
             state.check_complete(tenant)?;
             let all = state.timeline_mut(tenant, timeline)?.endpoints.len() + added + policy.readers as usize;
@@ -202,7 +240,9 @@ impl Policies {
         state.change_endpoint(endpoint)?;
         if let Some(name) = name.or_else(|| name_of(state, tenant, timeline, id)) {
             let row = self.0.entry(timeline).or_default().entry(name);
-            row.or_insert_with(|| Row::new(tenant, id)).policy = policy;
+            let row = row.or_insert_with(|| Row::new(tenant, id));
+            row.policy = policy;
+            row.standby.take_if(|_| !policy.standby);
         }
         Ok(Outcome::Applied)
     }

@@ -148,7 +148,7 @@ pub enum Rejection {
     #[error("timeline {0} has not expired")]
     NotExpired(TimelineId),
     /// The branch has another timeline than was meant.
-    #[error("branch '{0}' was restored concurrently; check its state and try again")]
+    #[error("branch '{0}' was restored or reset concurrently; check its state and try again")]
     OtherTimeline(Name),
     /// A branch point inside a base backup, where pages are of different moments.
     #[error(

@@ -8,13 +8,17 @@ use serde::de::{Error as _, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::Name;
 use crate::ancestry::{Ancestry, AncestryChange};
+use crate::endpoint::EndpointName;
 use crate::entry::LogEntry;
 use crate::expiry::{Expiries, ExpiryChange};
 use crate::followers::{Edit, FollowerChange, Followers, SCOPE_FORMAT};
 use crate::history::{Events, History, Pending};
+use crate::limits::TOO_MANY_COMPUTES;
 use crate::limits::{LimitChange, TenantLimits};
 use crate::operation::{Effect, OperationChange, Operations};
+use crate::owners::{self, Owners, Terms};
 use crate::platforms::{Needs, Platforms};
 use crate::policies::{Policies, PolicyChange};
 use crate::records::succession::NewBranch;
@@ -53,11 +57,35 @@ pub enum TableChange {
     Renewal(Box<RenewalChange>),
     /// Records what a timeline needs of its hosts.
     Platform(TenantId, TimelineId, Needs),
+    /// Makes the token with this ID one of an owner's, and replaces that owner's terms.
+    Owner(TenantId, Name, String, Terms),
+    /// Brings back a past state, whatever the tenant's limit on branches.
+    PastLimit(Box<Recall>),
+    /// Chooses the agent that stands by for a timeline's primary.
+    Standby(TimelineId, Option<Name>),
+}
+
+/// How a past state becomes a branch.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Recall {
+    /// One is created, for an endpoint at a fixed time.
+    Branch(Box<NewBranch>),
+    /// A deleted one gets this name.
+    Undelete(TenantId, TimelineId, Name),
 }
 
 impl TableChange {
-    pub(crate) fn format(&self) -> u32 {
+    /// The format that every controller must read before it is proposed.
+    pub fn format(&self) -> u32 {
         match self {
+            TableChange::Owner(..)
+            | TableChange::PastLimit(_)
+            | TableChange::Standby(..)
+            | TableChange::Limits(_, LimitChange::LocalDisk(_)) => 10,
+            TableChange::Branch(new) if new.owner.is_some() => 10,
+            TableChange::Policy(change) if change.has_standby() => 10,
             TableChange::Follower(FollowerChange::Create(row, _)) if row.options.scope.is_some() => {
                 SCOPE_FORMAT
             }
@@ -89,6 +117,8 @@ struct Rows {
     renewals: Renewals,
     #[serde(default, skip_serializing_if = "crate::state::is_default")]
     platforms: Platforms,
+    #[serde(default, skip_serializing_if = "crate::state::is_default")]
+    owners: Owners,
 }
 
 impl Rows {
@@ -105,9 +135,11 @@ impl Rows {
             platforms,
             renewals,
             followers,
+            owners,
         } = self;
         history.settle(state);
-        limits.settle(state);
+        owners.settle(state);
+        limits.settle(state, owners);
         followers.settle(state);
         renewals.settle(state);
         platforms.settle(state);
@@ -131,6 +163,7 @@ impl Rows {
             platforms: _,
             renewals: _,
             followers,
+            owners: _,
         } = self;
         operations.recovered();
         limits.recovered();
@@ -153,8 +186,10 @@ impl Rows {
             platforms,
             renewals,
             followers,
+            owners,
         }: Rows,
     ) {
+        self.owners.absorb(owners);
         self.followers.absorb(followers);
         self.renewals.absorb(renewals);
         self.ancestry.absorb(ancestry);
@@ -230,6 +265,22 @@ impl Tables {
     /// The limits of tenants.
     pub fn limits(&self) -> &TenantLimits {
         &self.rows.limits
+    }
+
+    /// The holders of branch tokens.
+    pub fn owners(&self) -> &Owners {
+        &self.rows.owners
+    }
+
+    /// Refuses a start that would exceed the limit on computes of a tenant or an owner.
+    pub fn admit(&self, state: &State, tenant: TenantId, name: &EndpointName) -> Result<(), Rejection> {
+        match self.limits().permits_of(tenant) {
+            Some(permits) if !self.owners().admit(state, tenant, permits, name) => {
+                Err(owners::TOO_MANY_COMPUTES)
+            }
+            _ if self.limits().admits(state, self.operations(), tenant, name) => Ok(()),
+            _ => Err(TOO_MANY_COMPUTES),
+        }
     }
 
     /// The further options of endpoints, and their readers.
@@ -333,8 +384,30 @@ impl Tables {
         })?;
         match change {
             TableChange::Begin => Ok(enabled),
-            TableChange::Branch(new) => new.apply(state, |state, create| {
-                self.apply(state, &Effect::of(create).into_entry(at_unix_micros))
+            TableChange::Branch(new) => self.add_branch(state, at_unix_micros, *new),
+            TableChange::PastLimit(recall) => {
+                let limits = std::mem::take(&mut self.rows.limits);
+                let outcome = match *recall {
+                    Recall::Branch(new) => self.add_branch(state, at_unix_micros, *new),
+                    Recall::Undelete(tenant, timeline, name) => {
+                        let undelete = Change::UndeleteBranch {
+                            tenant,
+                            timeline,
+                            name,
+                        };
+                        self.apply(state, &Effect::of(undelete).into_entry(at_unix_micros))
+                    }
+                };
+                self.rows.limits = limits;
+                outcome
+            }
+            TableChange::Owner(tenant, owner, id, terms) => state.transition(at_unix_micros, true, |state| {
+                let outcome = self.rows.owners.add_token(state, tenant, owner, id, terms)?;
+                self.rows.limits.count_for_owners(tenant);
+                Ok(outcome)
+            }),
+            TableChange::Standby(timeline, agent) => state.transition(at_unix_micros, true, |_| {
+                Ok(self.rows.policies.place_standby(timeline, agent))
             }),
             TableChange::Ancestry(tenant, timeline, change) => {
                 state.transition(at_unix_micros, true, |state| {
@@ -357,6 +430,9 @@ impl Tables {
                 })
             }
             TableChange::Limits(tenant, change) => state.transition(at_unix_micros, true, |state| {
+                if let LimitChange::Admit(name) = &change {
+                    self.admit(state, tenant, name)?;
+                }
                 self.rows
                     .limits
                     .apply(state, &self.rows.operations, tenant, change)
@@ -380,9 +456,36 @@ impl Tables {
                 {
                     self.rows.followers.apply(state, &self.rows.operations, effect)?;
                 }
-                self.rows.operations.apply(state, *change)
+                let id = change.operation.id;
+                let was_changed = self.rows.operations.get(id).is_some_and(|it| it.is_changed);
+                let outcome = self.rows.operations.apply(state, *change)?;
+                if let Some(stored) = self.rows.operations.get(id).filter(|_| !was_changed) {
+                    self.rows.owners.follow(state, stored);
+                }
+                Ok(outcome)
             }),
         }
+    }
+
+    fn add_branch(
+        &mut self,
+        state: &mut State,
+        at_unix_micros: i64,
+        mut new: NewBranch,
+    ) -> Result<Outcome, Rejection> {
+        let (tenant, source, owner) = (new.source.tenant, new.source.timeline, new.owner.take());
+        new.apply(state, |state, create, timeline, expires| {
+            if let Some(owner) = &owner {
+                self.rows
+                    .owners
+                    .check_room(state, (tenant, source), owner, (at_unix_micros, expires))?;
+            }
+            let outcome = self.apply(state, &Effect::of(create).into_entry(at_unix_micros))?;
+            if let (Some(owner), Outcome::Applied) = (&owner, outcome) {
+                self.rows.owners.add_timeline(tenant, owner, timeline);
+            }
+            Ok(outcome)
+        })
     }
 
     fn enable(&mut self, state: &mut State, format: u32) -> Outcome {

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use lakebed_input as input;
+use lakebed_input::Bound;
 
 use super::{ClientArgs, examples};
 
@@ -31,7 +32,8 @@ pub struct TokenArgs {
 pub enum TokenCommand {
     /// Create a token and print it. It cannot be shown again.
     #[command(after_help = examples(&[
-        "token create ci --role tenant-admin --for acme --ttl 90d",
+        "token create alice --role tenant-admin --for acme --ttl 90d",
+        "token create ci --role branches --for acme/main --login app --branches 50",
         "token create prometheus --role viewer",
         "token create reports --role replica --for acme/main",
     ]))]
@@ -39,14 +41,26 @@ pub enum TokenCommand {
         /// Name of its holder, for the audit log.
         name: String,
         /// What it may do.
-        #[arg(long, value_parser = ["admin", "tenant-admin", "viewer", "compute", "replica"])]
+        #[arg(long, value_parser = ["admin", "tenant-admin", "viewer", "branches", "compute", "replica"])]
         role: String,
-        /// Limit it to a tenant (tenant-admin, viewer) or to a branch (compute, replica).
+        /// Limit it to a tenant (tenant-admin, viewer), a branch (compute, replica) or a parent (branches).
         #[arg(long = "for", value_name = "TENANT[/BRANCH]", value_parser = clap::builder::NonEmptyStringValueParser::new())]
         scope: Option<String>,
         /// Its lifetime, up to 366 days.
         #[arg(long, default_value = "30d", value_name = "DURATION", value_parser = input::positive_seconds)]
         ttl: u32,
+        /// With --role branches: its Postgres role on its branches. Initially the parent's admin role.
+        #[arg(long, value_name = "ROLE")]
+        login: Option<String>,
+        /// With --role branches: the default and longest TTL of its branches. Initially 30d.
+        #[arg(long, value_name = "DURATION", value_parser = input::positive_seconds)]
+        branch_ttl: Option<u32>,
+        /// With --role branches: a limit on its branches, or `none`.
+        #[arg(long, value_name = "N")]
+        branches: Option<Bound<u64>>,
+        /// With --role branches: a limit on their running endpoints, or `none`.
+        #[arg(long, value_name = "N")]
+        computes: Option<Bound<u64>>,
         #[command(flatten)]
         client: ClientArgs,
     },

@@ -28,6 +28,9 @@ pub struct LimitArgs {
     /// Limit on running endpoints, including replicas, or `none`.
     #[arg(long, value_name = "N")]
     pub computes: Option<Bound<u64>>,
+    /// Limit on the local files of each new branch or endpoint whose parent has none, or `none`.
+    #[arg(long, value_name = "SIZE")]
+    pub local_disk: Option<Bound<Bytes>>,
     #[command(flatten)]
     pub client: ClientArgs,
 }

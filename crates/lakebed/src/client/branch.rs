@@ -134,7 +134,8 @@ pub async fn run(command: BranchCommand, as_json: bool) -> anyhow::Result<()> {
                 tenant,
                 branch,
             };
-            show(&[reply(controller.undelete_branch(request).await)?], as_json);
+            let undeleted = controller.undelete_branch(request).await.map_err(told)?;
+            show(&[super::restore::print_notices(undeleted).0], as_json);
         }
         BranchCommand::Protect { name, off, client } => {
             let (mut controller, tenant, branch) = tier_of(&client, &name).await?;

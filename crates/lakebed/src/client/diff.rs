@@ -13,6 +13,7 @@ use lakebed_proto::v1;
 use lakebed_types::PgVersion;
 use serde_json::json;
 
+use super::own_branch::{is_own, with_copy};
 use super::{endpoint, reply, tier_of};
 use crate::cli::{ClientArgs, DiffArgs};
 use crate::exit_code::{Differs, NotCompared};
@@ -31,14 +32,18 @@ struct Side {
 impl Side {
     async fn open(
         client: &ClientArgs,
-        name: String,
+        (name, branch): (&str, &str),
         role: Option<&str>,
         programs: &Programs,
     ) -> anyhow::Result<Side> {
-        let url = endpoint::connection_string(client, &name, role).await?;
+        let url = endpoint::connection_string(client, branch, role).await?;
         let databases = programs.databases(&url).await;
         let databases = databases.with_context(|| format!("cannot list the databases of {name}"))?;
-        Ok(Side { name, url, databases })
+        Ok(Side {
+            name: name.to_owned(),
+            url,
+            databases,
+        })
     }
 
     /// The schema of a database, if this branch has it.
@@ -73,7 +78,7 @@ pub async fn run(args: DiffArgs, as_json: bool) -> anyhow::Result<()> {
 /// Prints the differences, and returns whether there are any.
 async fn compare(args: DiffArgs, as_json: bool) -> anyhow::Result<bool> {
     let branch = resolve(&args.client, &args.branch).await?;
-    let other = match args.other {
+    let other = match args.other.clone() {
         None if !branch.parent_name.is_empty() => {
             super::branch_tree::source_of(&args.client, &branch).await?
         }
@@ -95,11 +100,33 @@ async fn compare(args: DiffArgs, as_json: bool) -> anyhow::Result<bool> {
         Some(_) => None,
         None => remembered_binaries(&layout::directory(args.client.dir.as_deref())?, version),
     };
-    let programs = Programs::find(version, args.pg_bin, remembered).await?;
+    let programs = Programs::find(version, args.pg_bin.clone(), remembered).await?;
+    let client = &args.client;
+    let owns = async |branch| is_own(client, &endpoint::primary(client, branch).await?).await;
+    let print = async |branch: &str| print(&args, (&other, branch), &programs, as_json).await;
+    // A snapshot has no endpoint.
+    match owns(&args.branch).await? && !owns(&other).await.unwrap_or(false) {
+        true => with_copy(client, &other, print).await,
+        false => print(&other).await,
+    }
+}
+
+/// `other` is the name to show, and the branch to read for it.
+async fn print(
+    args: &DiffArgs,
+    other: (&str, &str),
+    programs: &Programs,
+    as_json: bool,
+) -> anyhow::Result<bool> {
     let progress = Progress::begin("connecting to both branches");
     let (old, new) = tokio::try_join!(
-        Side::open(&args.client, other, args.role.as_deref(), &programs),
-        Side::open(&args.client, args.branch, args.role.as_deref(), &programs),
+        Side::open(&args.client, other, args.role.as_deref(), programs),
+        Side::open(
+            &args.client,
+            (&args.branch, &args.branch),
+            args.role.as_deref(),
+            programs
+        ),
     )?;
     drop(progress);
     let mut databases = &old.databases | &new.databases;
@@ -115,7 +142,7 @@ async fn compare(args: DiffArgs, as_json: bool) -> anyhow::Result<bool> {
     for database in &databases {
         let progress = Progress::begin(format!("dumping the schemas of database {database:?}"));
         let (before, after) =
-            tokio::try_join!(old.schema(database, &programs), new.schema(database, &programs))?;
+            tokio::try_join!(old.schema(database, programs), new.schema(database, programs))?;
         drop(progress);
         let status = match (&before, &after) {
             (None, _) => "added",

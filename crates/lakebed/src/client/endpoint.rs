@@ -17,6 +17,7 @@ use lakebed_proto::v1::{self, EndpointAction, EndpointMode};
 use serde_json::{Value, json};
 use tonic::Code;
 
+use super::own_branch::User;
 use super::{controller, point, reply, table, tier_of, told};
 use crate::cli::{ClientArgs, EndpointCommand, EndpointTarget};
 use crate::output;
@@ -246,9 +247,8 @@ pub async fn connection_string(
     role: Option<&str>,
 ) -> anyhow::Result<String> {
     let endpoint = primary(client, branch).await?;
-    let admin = Login::admin(&endpoint);
-    let role = role.unwrap_or(admin.role);
-    endpoints::connection_string(&endpoint, Login { role, ..admin })
+    let user = User::of(client, &endpoint, role).await?;
+    endpoints::connection_string(&endpoint, user.login(&endpoint))
         .ok_or_else(|| output::failure(Code::Unavailable, NO_GATEWAY))
 }
 
@@ -262,6 +262,17 @@ pub async fn connection_of(
         .await
         .ok()?
         .ok()?;
+    // The password would end up in the log of a job.
+    if super::own_branch::is_own(client, &endpoint)
+        .await
+        .unwrap_or(false)
+    {
+        eprintln!(
+            "`lakebed connection-string {}` prints its URL with the token's password",
+            branch.name
+        );
+        return None;
+    }
     endpoints::connection_string(&endpoint, Login::admin(&endpoint))
 }
 

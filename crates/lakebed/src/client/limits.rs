@@ -5,8 +5,8 @@ use lakebed_controller::http::TenantLimits;
 use lakebed_proto::v1::tenant_limits_client::TenantLimitsClient;
 use lakebed_proto::v1::{self, LimitKind};
 use serde_json::json;
+use tonic::Status;
 use tonic::transport::Channel;
-use tonic::{Response, Status};
 
 use super::{channel, in_time, refused, table};
 use crate::cli::LimitArgs;
@@ -20,6 +20,9 @@ pub async fn run(args: LimitArgs, as_json: bool) -> anyhow::Result<()> {
     request.database_bytes = args
         .database_size
         .map(|size| limit(size.some().map(|bytes| bytes.0)));
+    request.local_disk_bytes = args
+        .local_disk
+        .map(|size| limit(size.some().map(|bytes| bytes.0)));
     request.branches = args.branches.map(|count| limit(count.some()));
     request.computes = args.computes.map(|count| limit(count.some()));
     let channel = channel(&args.client).await?;
@@ -29,10 +32,7 @@ pub async fn run(args: LimitArgs, as_json: bool) -> anyhow::Result<()> {
             .map(|mut all| all.pop().unwrap_or_default())
     } else {
         request.tenant = args.name;
-        TenantLimitsClient::new(channel)
-            .set_limits(request)
-            .await
-            .map(Response::into_inner)
+        lakebed_control_client::policies::set_limits(channel, request).await
     };
     let limits = limits.map_err(refused)?;
     match as_json {
@@ -96,6 +96,14 @@ fn print(limits: &v1::LimitsOfTenant) {
             let allowed = (allowed > 0).then(|| amount(kind, allowed));
             rows.add_row([name(kind), "", "", allowed.as_deref().unwrap_or("no limit")]);
         }
+    }
+    if limits.local_disk_bytes > 0 {
+        rows.add_row([
+            "local disk of new branches",
+            "",
+            "",
+            &amount(LimitKind::LocalDisk, limits.local_disk_bytes),
+        ]);
     }
     println!("{rows}");
     if !limits.running.is_empty() {

@@ -23,6 +23,7 @@ pub mod login;
 pub mod logs;
 pub mod node;
 pub mod operation;
+mod own_branch;
 mod past;
 pub mod platform;
 pub mod point;

@@ -14,12 +14,13 @@ use serde_json::json;
 use tonic::Code;
 
 use super::endpoint::{self, NO_GATEWAY};
+use super::own_branch::User;
 use super::{controller, past, told};
 use crate::cli::{ClientArgs, PsqlArgs, SessionArgs};
 use crate::output::{failure, invalid};
 
 /// The selected endpoint, under the name of its readers or its pool if those are selected.
-async fn find(args: &SessionArgs) -> anyhow::Result<v1::EndpointInfo> {
+async fn find(args: &SessionArgs) -> anyhow::Result<(v1::EndpointInfo, User)> {
     let (mut found, names_pool) = match &args.endpoint {
         Some(given) => {
             let name = endpoint::name_of(&args.client, given).await?;
@@ -32,6 +33,7 @@ async fn find(args: &SessionArgs) -> anyhow::Result<v1::EndpointInfo> {
         }
         None => (endpoint::primary(&args.client, &args.branch).await?, false),
     };
+    let user = User::of(&args.client, &found, args.role.as_deref()).await?;
     let name = found.name.clone();
     if args.read_only {
         let policies = endpoint::policies_of(&args.client, std::slice::from_ref(&found)).await?;
@@ -54,15 +56,13 @@ async fn find(args: &SessionArgs) -> anyhow::Result<v1::EndpointInfo> {
         }
         found.name += POOLER_SUFFIX;
     }
-    Ok(found)
+    Ok((found, user))
 }
 
-fn url(endpoint: &v1::EndpointInfo, args: &SessionArgs) -> anyhow::Result<String> {
-    let admin = Login::admin(endpoint);
+fn url(endpoint: &v1::EndpointInfo, user: &User, args: &SessionArgs) -> anyhow::Result<String> {
     let login = Login {
-        role: args.role.as_deref().unwrap_or(admin.role),
         database: &args.database,
-        ..admin
+        ..user.login(endpoint)
     };
     connection_string(endpoint, login).ok_or_else(|| failure(Code::Unavailable, NO_GATEWAY))
 }
@@ -74,7 +74,8 @@ pub async fn print(args: SessionArgs, as_json: bool) -> anyhow::Result<()> {
         args.role.as_deref() != Some("") && !args.database.is_empty(),
         invalid("--role and --database must not be empty")
     );
-    let connection = url(&find(&args).await?, &args)?;
+    let (endpoint, user) = find(&args).await?;
+    let connection = url(&endpoint, &user, &args)?;
     match as_json {
         true => println!("{}", json!({ "connection": connection })),
         false => println!("{connection}"),
@@ -95,10 +96,21 @@ pub async fn print_for_new(client: &ClientArgs, branch: &v1::BranchInfo) -> anyh
 /// Runs psql. Without `--at`, it replaces this process.
 pub async fn psql(args: PsqlArgs) -> anyhow::Result<()> {
     match &args.at {
-        None => launch(&find(&args.session).await?, &args, |mut psql| Err(psql.exec())),
+        None => {
+            let (endpoint, user) = find(&args.session).await?;
+            launch(&endpoint, user, &args, |mut psql| Err(psql.exec()))
+        }
         Some(at) => {
             let spawn = |psql| tokio::process::Command::from(psql).spawn();
-            past::session(&args.session, at, |endpoint| launch(endpoint, &args, spawn)).await
+            past::session(&args.session, at, |endpoint| {
+                launch(
+                    endpoint,
+                    User::named(endpoint, args.session.role.as_deref()),
+                    &args,
+                    spawn,
+                )
+            })
+            .await
         }
     }
 }
@@ -106,11 +118,12 @@ pub async fn psql(args: PsqlArgs) -> anyhow::Result<()> {
 /// Finds psql, and starts it on an endpoint with `start`.
 fn launch<T>(
     endpoint: &v1::EndpointInfo,
+    mut user: User,
     args: &PsqlArgs,
     start: impl Fn(Command) -> io::Result<T>,
 ) -> anyhow::Result<T> {
     let (arguments, args) = (&args.arguments, &args.session);
-    let (admin, connection) = (Login::admin(endpoint), url(endpoint, args)?);
+    let (password, connection) = (user.password.take(), url(endpoint, &user, args)?);
     let gateway = endpoint.gateway.as_ref().context(NO_GATEWAY)?;
     let (host, port) = gateway
         .public_address
@@ -137,7 +150,8 @@ fn launch<T>(
         psql.env("PGPORT", port)
             .env("PGOPTIONS", &options)
             .env("PGDATABASE", &args.database);
-        psql.env("PGUSER", args.role.as_deref().unwrap_or(admin.role))
+        psql.env("PGUSER", &user.role)
+            .envs(password.iter().map(|it| ("PGPASSWORD", it)))
             .args(arguments);
         start(psql)
     };

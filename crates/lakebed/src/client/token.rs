@@ -17,6 +17,10 @@ pub async fn run(command: TokenCommand, as_json: bool) -> anyhow::Result<()> {
             role,
             scope,
             ttl,
+            login,
+            branch_ttl,
+            branches,
+            computes,
             client,
         } => {
             let scope = scope.unwrap_or_default();
@@ -32,7 +36,13 @@ pub async fn run(command: TokenCommand, as_json: bool) -> anyhow::Result<()> {
                 branch: branch.to_owned(),
                 ttl_seconds: ttl.into(),
             };
-            let created = reply(controller(&client).await?.1.create_token(request).await)?;
+            let mut terms = v1::CreateBranchTokenRequest::default();
+            (terms.login, terms.branch_ttl_seconds) = (login, branch_ttl.map(u64::from));
+            [terms.branches, terms.computes] =
+                [branches, computes].map(|limit| limit.map(|it| v1::NewLimit { value: it.some() }));
+            let created =
+                lakebed_control_client::tokens::create(super::channel(&client).await?, request, terms);
+            let created = created.await.map_err(super::refused)?;
             let info = created.info.unwrap_or_default();
             if as_json {
                 let mut line = to_json(&info);
@@ -103,7 +113,15 @@ fn find(tokens: &[v1::TokenInfo], given: String) -> anyhow::Result<String> {
         .filter(|token| token.name == given)
         .partition(|token| token.revoked);
     if valid.len() > 1 {
-        let ids: Vec<&str> = valid.iter().map(|token| token.id.as_str()).collect();
+        let describe = |it: &&v1::TokenInfo| {
+            format!(
+                "{} (for {}, until {})",
+                it.id,
+                scope_text(it),
+                rfc3339::format(it.expires_unix_micros)
+            )
+        };
+        let ids: Vec<_> = valid.iter().map(describe).collect();
         anyhow::bail!(
             "several tokens are named {given}; give one of the IDs {}",
             ids.join(", ")

@@ -23,6 +23,11 @@ const POLL: Duration = Duration::from_millis(50);
 const MAX_PASSWORD_BYTES: usize = 1024;
 const STEP: &str = "starting Postgres on branch main";
 
+/// The tenant's limit on computes has refused a start. Raising it needs a running tier.
+#[derive(Debug, thiserror::Error)]
+#[error("{BRANCH} cannot start now: {0}. After `lakebed branch protect {BRANCH}`, it starts at any limit")]
+pub struct AtLimit(String);
+
 /// The password in the environment, which is required if other hosts can reach `host`.
 pub fn password(host: IpAddr) -> anyhow::Result<Option<String>> {
     match std::env::var(PASSWORD_VARIABLE) {
@@ -61,8 +66,22 @@ pub async fn start_endpoint(
         );
         tokio::time::sleep(POLL).await;
     }
-    let mut info = control(layout, endpoint::control(name, EndpointAction::Start)).await?;
+    let started = control(layout, endpoint::control(name, EndpointAction::Start)).await;
     drop(step);
+    let mut info = match started {
+        Err(error) if error.is::<AtLimit>() => {
+            eprintln!("warning: {error}");
+            let (_, mut client) = connect_any(&layout.controllers()).await?;
+            client
+                .get_endpoint(v1::EndpointRef {
+                    name: name.to_owned(),
+                })
+                .await
+                .map_err(told)?
+                .into_inner()
+        }
+        started => started?,
+    };
     for notice in info.status.iter().flat_map(|status| &status.notices) {
         eprintln!("notice: {BRANCH}: {notice}");
     }
@@ -82,7 +101,10 @@ pub async fn start_direct(agent: &Arc<Agent>, port: u16) -> anyhow::Result<Strin
         ..Default::default()
     };
     let compute = agent.start_by_hand(first_branch(), wanted).await;
-    let compute = compute.map_err(|status| Reason::of(&status).error(status.message()))?;
+    let compute = compute.map_err(|status| match status.code() {
+        Code::ResourceExhausted => anyhow::Error::from(AtLimit(status.message().to_owned())),
+        _ => Reason::of(&status).error(status.message()).into(),
+    })?;
     crate::client::compute::print_notices(&compute);
     Ok(compute.connection)
 }
@@ -98,6 +120,9 @@ async fn control(layout: &Layout, request: v1::ControlRequest) -> anyhow::Result
         let (_, mut client) = connect_any(&layout.controllers()).await?;
         match client.control_endpoint(request.clone()).await {
             Err(status) if status.code() == Code::Unavailable && Instant::now() < deadline => {}
+            Err(status) if status.code() == Code::ResourceExhausted => {
+                bail!(AtLimit(status.message().to_owned()))
+            }
             Err(status) => bail!(Reason::received(&status).error(told(status).to_string())),
             Ok(response) => return Ok(response.into_inner()),
         }

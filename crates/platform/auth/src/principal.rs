@@ -178,6 +178,11 @@ impl Principal {
         })
     }
 
+    /// The holder's name and the ID, if it has presented one of Lakebed's tokens.
+    pub fn token(&self) -> Option<(&str, &str)> {
+        self.name.strip_prefix("token:")?.rsplit_once('/')
+    }
+
     /// Whether it passes every check.
     pub fn is_unrestricted(&self) -> bool {
         self.may(&[], Target::Cluster)

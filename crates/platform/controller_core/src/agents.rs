@@ -32,28 +32,41 @@ pub(crate) struct Agent {
     /// The endpoints whose computes run or are about to, with their minimums.
     active: BTreeMap<String, Resources>,
     claims: BTreeMap<String, (Duration, Resources)>,
+    /// The endpoints for which it stands by, with their minimums.
+    standbys: BTreeMap<String, Resources>,
     capacity: Resources,
     /// The endpoints that were active when it fell silent, or whose start its last heartbeat may have missed.
     stranded: BTreeSet<String>,
-    /// The endpoints whose computes have confirmed their assignment since its last heartbeat.
-    confirmed: BTreeSet<String>,
+    /// The endpoints whose computes have confirmed their assignment since its last heartbeat, or shortly before: one can arrive twice.
+    confirmed: BTreeMap<String, Duration>,
     /// The endpoints that are being moved from it without a takeover, with their generations.
     leaving: BTreeMap<String, (u64, Duration)>,
 }
 
 impl Agent {
+    /// The minimums of the standbys that have not become active.
+    fn waiting(&self) -> impl Iterator<Item = &Resources> {
+        self.standbys
+            .iter()
+            .filter_map(|(name, minimum)| (!self.active.contains_key(name)).then_some(minimum))
+    }
+
+    fn reservation(&self, endpoint: &str) -> Option<Resources> {
+        self.active.get(endpoint).or(self.standbys.get(endpoint)).copied()
+    }
+
     fn has_room(&self) -> bool {
-        self.active.len() < self.info.max_computes as usize
+        self.active.len() + self.waiting().count() < self.info.max_computes as usize
     }
 
     fn reserved(&self) -> Resources {
-        let minimums = self.active.values();
+        let minimums = self.active.values().chain(self.waiting());
         minimums.fold(Resources::NONE, |sum, own| sum.combine(*own, u64::saturating_add))
     }
 
     /// What the other endpoints leave.
     fn room_for(&self, endpoint: &str) -> Resources {
-        let own = self.active.get(endpoint).copied().unwrap_or_default();
+        let own = self.reservation(endpoint).unwrap_or_default();
         let others = self.reserved().combine(own, u64::saturating_sub);
         self.capacity.combine(others, u64::saturating_sub)
     }
@@ -64,7 +77,7 @@ impl Agent {
 
     /// Concurrent decisions on one endpoint share its reservation.
     fn can_take(&self, endpoint: &str, minimum: Resources) -> bool {
-        (self.has_room() || self.active.contains_key(endpoint)) && self.can_reserve(endpoint, minimum)
+        (self.has_room() || self.reservation(endpoint).is_some()) && self.can_reserve(endpoint, minimum)
     }
 }
 
@@ -151,6 +164,11 @@ impl Agents {
             _ => self.orphan_all(name),
         }
         claims.retain(|_, (at, _)| self.peers.now() - *at < CLAIM_TIME);
+        let confirmed = self
+            .peers
+            .get(name)
+            .map(|known| known.confirmed.clone())
+            .unwrap_or_default();
         let mut agent = Agent {
             info,
             process: request.process,
@@ -166,18 +184,22 @@ impl Agents {
                 .map_or(Resources::NONE, |known| known.capacity),
             claims,
             // This heartbeat may have been sent before those starts.
-            stranded: self
+            stranded: confirmed.keys().cloned().collect(),
+            confirmed,
+            standbys: self
                 .peers
                 .get(name)
-                .map(|known| known.confirmed.clone())
+                .map(|it| it.standbys.clone())
                 .unwrap_or_default(),
-            confirmed: BTreeSet::new(),
             leaving: self
                 .peers
                 .get(name)
                 .map(|it| it.leaving.clone())
                 .unwrap_or_default(),
         };
+        agent
+            .confirmed
+            .retain(|_, at| self.peers.now() - *at < CLAIM_TIME);
         // A proposal is over long before that.
         agent
             .leaving
@@ -328,6 +350,21 @@ impl Agents {
         }
     }
 
+    pub(crate) fn forget_standbys(&mut self) {
+        self.peers.values_mut().for_each(|agent| agent.standbys.clear());
+    }
+
+    /// Reserves room for an endpoint, and makes the agent the first choice for its next move.
+    pub(crate) fn stand_by(&mut self, agent: &Name, endpoint: &str, minimum: Resources) {
+        if let Some(agent) = self.peers.get_mut(agent) {
+            agent.standbys.insert(endpoint.to_owned(), minimum);
+        }
+    }
+
+    pub(crate) fn standby_room(&self, agent: &Name, endpoint: &str) -> Option<Resources> {
+        self.peers.get(agent)?.standbys.get(endpoint).copied()
+    }
+
     /// An agent is starting the endpoint, which thus needs no restart.
     pub(crate) fn claimed(&mut self, agent: &Name, endpoint: &str, minimum: Resources) {
         self.expect(agent, endpoint, minimum);
@@ -339,8 +376,9 @@ impl Agents {
 
     /// The endpoint's compute may serve. Its claim may have expired, and its agent may freeze before reporting it.
     pub fn confirmed(&mut self, agent: &Name, endpoint: &str) {
+        let now = self.peers.now();
         if let Some(agent) = self.peers.get_mut(agent) {
-            agent.confirmed.insert(endpoint.to_owned());
+            agent.confirmed.insert(endpoint.to_owned(), now);
         }
     }
 
@@ -383,10 +421,9 @@ impl Agents {
     /// Whether the endpoint's next agent may meet this one's compute, however long this one has been silent.
     pub(crate) fn needs_fencing(&self, agent: &Name, endpoint: &str) -> bool {
         self.may_run(agent, endpoint)
-            || self
-                .peers
-                .get(agent)
-                .is_some_and(|agent| agent.stranded.contains(endpoint) || agent.confirmed.contains(endpoint))
+            || self.peers.get(agent).is_some_and(|agent| {
+                agent.stranded.contains(endpoint) || agent.confirmed.contains_key(endpoint)
+            })
     }
 
     /// Whether an agent is alive, and runs the endpoint or has room for it.
@@ -429,9 +466,11 @@ impl Agents {
         let all = self.peers.iter();
         let usable = all.filter(|(name, _)| self.accepts(name, endpoint, minimum));
         let best = usable.min_by_key(|(name, agent)| {
-            let load = agent.active.len() * 1_000_000 / agent.info.max_computes as usize;
+            let load =
+                (agent.active.len() + agent.waiting().count()) * 1_000_000 / agent.info.max_computes as usize;
             (
                 rank(name),
+                !agent.standbys.contains_key(endpoint),
                 siblings.contains(name),
                 self.shares_zone(name, siblings),
                 self.loads.is_under_pressure(name),
@@ -548,7 +587,8 @@ mod tests {
 
     #[test]
     fn a_compute_that_starts_after_its_claim_has_expired_needs_fencing() {
-        for (heartbeats, expected) in [(0, true), (1, true), (2, false)] {
+        // The seconds at which heartbeats arrive. Two at once may be copies.
+        for (heartbeats, expected) in [(&[][..], true), (&[8], true), (&[4, 4], true), (&[8, 9], false)] {
             let mut agents = Agents::new(TIMEOUTS);
             beat(&mut agents, "a", 1, &[]).unwrap();
             agents.claimed(&name("a"), "main", Resources::NONE);
@@ -556,12 +596,17 @@ mod tests {
             beat(&mut agents, "a", 1, &[]).unwrap();
             assert!(!agents.needs_fencing(&name("a"), "main"));
             agents.confirmed(&name("a"), "main");
-            for _ in 0..heartbeats {
+            for second in heartbeats {
+                wait(&mut agents.peers, *second);
                 beat(&mut agents, "a", 1, &[]).unwrap();
             }
             wait(&mut agents.peers, 600);
             agents.orphans();
-            assert_eq!(agents.needs_fencing(&name("a"), "main"), expected, "{heartbeats}");
+            assert_eq!(
+                agents.needs_fencing(&name("a"), "main"),
+                expected,
+                "{heartbeats:?}"
+            );
         }
     }
 

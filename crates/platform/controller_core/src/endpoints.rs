@@ -97,7 +97,7 @@ pub fn place(core: &mut Leader, found: Located<'_>) -> Result<Step, Status> {
     }
 }
 
-fn assign(agents: &mut Agents, found: Located<'_>, agent: Name, take_over: bool) -> Step {
+pub(crate) fn assign(agents: &mut Agents, found: Located<'_>, agent: Name, take_over: bool) -> Step {
     if let Some(owner) = found.endpoint.agent.as_ref().filter(|_| !take_over) {
         agents.leave(owner, found.name.as_str(), found.endpoint.generation);
     }
@@ -164,7 +164,11 @@ pub fn minimum(found: Located<'_>) -> Resources {
 
 fn check_room(agents: &Agents, found: Located<'_>, agent: &Name, minimum: Resources) -> Result<(), Status> {
     let (name, room) = (found.name, agents.room_for(agent, found.name.as_str()));
-    let is_early = !agents.reservation_delay(minimum).is_zero();
+    // The previous leader has kept a standby's room free too.
+    let is_reserved = agents
+        .standby_room(agent, name.as_str())
+        .is_some_and(|room| minimum.fits(room));
+    let is_early = !agents.reservation_delay(minimum).is_zero() && !is_reserved;
     match minimum.fits(room) && !is_early {
         true => Ok(()),
         false if is_early || agents.peers.is_awaited(agent) => Err(Status::unavailable(format!(

@@ -2,7 +2,10 @@
 //!
 //! Access rules are inherited by the state machine itself.
 
+use lakebed_placement::endpoint::Located;
 use lakebed_placement::endpoint::{Endpoint, EndpointChange, EndpointName, Options};
+use lakebed_placement::policies::PolicyChange;
+use lakebed_placement::replicated::Tables;
 use lakebed_placement::{State, TimelineState};
 use lakebed_proto::settings::ALLOWED_WORKERS;
 use lakebed_types::{TenantId, TimelineId};
@@ -98,20 +101,63 @@ pub fn edit_primary(
     })
 }
 
-/// The change that gives the primary of a branch that is being created the behaviour of its source's.
-pub fn for_new_branch(state: &State, tenant: TenantId, timeline: TimelineId) -> Option<EndpointChange> {
+/// The timeline from which a branch inherits, while it is being created.
+fn source_of_new(state: &State, tenant: TenantId, timeline: TimelineId) -> Option<TimelineId> {
     let found = state.timeline(tenant, timeline)?;
     // The endpoint that is created with a timeline takes its ID from it, unlike one that a restore has moved there.
     let is_new = found
         .endpoints
         .values()
         .any(|endpoint| timeline.0.starts_with(&endpoint.id.to_be_bytes()));
-    let source = state
+    state
         .created_from(tenant, timeline)
-        .filter(|_| is_new && found.state == TimelineState::Creating)?;
+        .filter(|_| is_new && found.state == TimelineState::Creating)
+}
+
+/// The change that gives the primary of a branch that is being created the behaviour of its source's.
+pub fn for_new_branch(state: &State, tenant: TenantId, timeline: TimelineId) -> Option<EndpointChange> {
+    let source = source_of_new(state, tenant, timeline)?;
     edit_primary(state, tenant, timeline, |options| {
         *options = behaviour(options.clone(), last_options_of(state, tenant, source))
     })
+}
+
+fn locate_primary(state: &State, id: TenantId, timeline: TimelineId) -> Option<Located<'_>> {
+    let found = state.timeline(id, timeline)?;
+    let (name, endpoint) = found.endpoints.get_key_value(found.primary()?)?;
+    Some(Located {
+        name,
+        endpoint,
+        tenant: (id, state.tenants.get(&id)?),
+        timeline: (timeline, found),
+        lake: state.lake(),
+    })
+}
+
+/// The limit on the local files of a new endpoint with the data of `source`: that of its primary, or else the tenant's default.
+pub fn local_disk(state: &State, tables: &Tables, tenant: TenantId, source: TimelineId) -> u64 {
+    let donor = state
+        .endpoint_donor(tenant, source)
+        .and_then(|id| locate_primary(state, tenant, id));
+    let own = donor.map(|found| tables.policies().of(found).local_disk_bytes);
+    own.filter(|bytes| *bytes > 0)
+        .unwrap_or(tables.limits().of(tenant).local_disk_bytes)
+}
+
+/// The change that gives a branch that is being created its [`local_disk`].
+pub fn policy_for_new_branch(
+    state: &State,
+    tables: &Tables,
+    tenant: TenantId,
+    timeline: TimelineId,
+) -> Option<PolicyChange> {
+    let bytes = local_disk(state, tables, tenant, source_of_new(state, tenant, timeline)?);
+    // A deleted branch has given up its endpoints' names.
+    let found = locate_primary(state, tenant, timeline)
+        .filter(|it| it.timeline.1.deleted.is_none() && it.tenant.1.purge_unix_micros.is_none())?;
+    let mut policy = tables.policies().of(found);
+    (std::mem::replace(&mut policy.local_disk_bytes, bytes) == 0 && bytes > 0)
+        .then(|| PolicyChange::of(found, policy))
 }
 
 #[cfg(test)]

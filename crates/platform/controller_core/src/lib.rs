@@ -34,6 +34,7 @@ pub mod residents;
 pub mod roster;
 pub mod safekeepers;
 pub mod snapshots;
+pub mod standby;
 pub mod standing;
 pub mod status;
 pub mod steps;
@@ -59,6 +60,8 @@ pub struct Leader {
     pub nodes: nodes::Nodes,
     /// Agents and their computes.
     pub agents: agents::Agents,
+    /// The standbys of primaries.
+    pub standbys: standby::Standbys,
     /// Gateways.
     pub gateways: gateways::Gateways,
     /// The processes that are alive but cannot work.
@@ -95,6 +98,7 @@ impl Leader {
             health: health::Health::new(timeouts),
             workers: workers::Workers::new(timeouts),
             feeds: followers::Feeds::new(timeouts),
+            standbys: Default::default(),
             roster: Default::default(),
             writers: Default::default(),
             index: Default::default(),

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use lakebed_placement::endpoint::EndpointName;
+use lakebed_placement::endpoint::{Located, Mode};
 use lakebed_placement::limits::{LimitChange, count_branches, endpoints_of};
 use lakebed_placement::replicated::Tables;
 use lakebed_placement::{Name, State};
@@ -179,6 +180,13 @@ pub fn limited(core: &Leader, state: &State, tables: &Tables) -> std::collection
         .collect()
 }
 
+/// Whether an endpoint starts at any limit on computes: a limit must not lock out production, hide the past or fail a masked copy.
+pub fn is_exempt(found: Located<'_>) -> bool {
+    found.timeline.1.protected
+        || found.endpoint.lake_job.is_some()
+        || matches!(found.endpoint.mode, Mode::Fixed(_))
+}
+
 /// The used share of a limit.
 pub fn ratio(of: &v1::LimitUse) -> f64 {
     of.used as f64 / of.allowed.max(1) as f64
@@ -196,6 +204,7 @@ pub fn describe(core: &Leader, state: &State, tables: &Tables, id: TenantId) -> 
         .into_iter()
         .flat_map(BTreeMap::keys);
     info.tenant = tenant.name.to_string();
+    info.local_disk_bytes = limits.local_disk_bytes;
     (info.database_bytes, info.branches, info.computes) =
         (limits.database_bytes, limits.branches, limits.computes);
     info.running = permits

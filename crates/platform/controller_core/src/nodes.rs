@@ -1,5 +1,6 @@
 //! The heartbeats of safekeepers and pageservers, and what they prove about the controllers' state.
 
+use std::collections::BTreeSet;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
@@ -24,6 +25,8 @@ pub struct Nodes {
     pub(crate) peers: Peers<NodeId, RegisterNodeRequest>,
     /// The best condition that each can have, by its health.
     pub(crate) ceilings: BTreeMap<NodeId, Condition>,
+    /// Those that have ignored the probes for a [standby](crate::standby). They get no shards.
+    pub(crate) unresponsive: BTreeSet<NodeId>,
     timeout: Duration,
     /// Nodes whose last heartbeat showed that the state is outdated, and how.
     objections: BTreeMap<NodeId, String>,
@@ -49,6 +52,7 @@ impl Nodes {
         Nodes {
             peers: Peers::new(timeouts),
             ceilings: BTreeMap::new(),
+            unresponsive: BTreeSet::new(),
             timeout: timeouts.down,
             objections: BTreeMap::new(),
             epoch: 0,
@@ -166,7 +170,11 @@ impl Nodes {
     /// The condition of a node.
     pub fn condition(&self, node: NodeId) -> Condition {
         let ceiling = self.ceilings.get(&node).unwrap_or(&Condition::Steady);
-        self.peers.condition(&node).max(*ceiling)
+        let condition = self.peers.condition(&node).max(*ceiling);
+        match self.unresponsive.contains(&node) {
+            true => condition.max(Condition::Unknown),
+            false => condition,
+        }
     }
 
     /// The conditions of the registered nodes.

@@ -73,6 +73,17 @@ impl<K: Ord + Clone, V> Peers<K, V> {
         self.reports.insert(key, (self.now, report));
     }
 
+    pub fn count_outage(&mut self, key: &K) {
+        self.liveness.count_outage(key, self.now);
+    }
+
+    /// Whether a process has been silent for this long, and its work may have yet to move.
+    pub fn is_losing_one(&self, silence: Duration) -> bool {
+        self.reports
+            .keys()
+            .any(|key| (silence..self.timeouts.down + silence).contains(&self.silence(key)))
+    }
+
     pub fn remove(&mut self, key: &K) {
         self.liveness.forget(key);
         self.reports.remove(key);
@@ -102,6 +113,10 @@ impl<K: Ord + Clone, V> Peers<K, V> {
 
     pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
         Some(&mut self.reports.get_mut(key)?.1)
+    }
+
+    pub fn values_mut(&mut self) -> impl Iterator<Item = &mut V> {
+        self.reports.values_mut().map(|(_, report)| report)
     }
 
     /// The report of a process that has not timed out, and so keeps its work.

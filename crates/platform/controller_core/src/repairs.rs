@@ -48,7 +48,14 @@ impl Repairs {
             repairs.balance(loads, state, &observed, conditions);
         }
         drop(observed);
-        let relief = core().health.relieve(state, conditions);
+        let core = core();
+        if is_automatic {
+            repairs.add(
+                crate::standby::fail_over(&core, state, conditions),
+                |ShardMove { from, .. }| format!("failover: pageserver {from} does not respond"),
+            );
+        }
+        let relief = core.health.relieve(state, conditions);
         repairs.add(relief, |ShardMove { from, .. }| {
             format!("failover: pageserver {from} cannot work")
         });

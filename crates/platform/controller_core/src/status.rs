@@ -85,6 +85,7 @@ pub fn add_peers(
     status
         .waiting_for
         .extend(loads.flat_map(|load| load.waiting_for).take(MAX_FAILED_ENDPOINTS));
+    problems.extend(core.standbys.problems().take(MAX_FAILED_ENDPOINTS));
     problems.extend(core.agents.shortages().take(MAX_FAILED_ENDPOINTS));
     (status.agents, status.gateways) = (core.agents.list(), core.gateways.list().cloned().collect());
     for finding in core.health.findings().take(MAX_PROBLEMS / 2) {

@@ -4,7 +4,8 @@ use std::error::Error;
 use std::time::Duration;
 
 use tonic::codegen::http::uri::PathAndQuery;
-use tonic::{Code, Request};
+use tonic::transport::Channel;
+use tonic::{Code, Request, Response, Status};
 
 use crate::reason::{Reason, Topic};
 
@@ -32,19 +33,34 @@ pub async fn probe(address: &str) -> Result<(), String> {
             .map(drop)
             .map_err(|error| cause(&error));
     }
-    let mut client = tonic::client::Grpc::new(crate::connect(address).await.map_err(|error| cause(&error))?);
-    client.ready().await.map_err(|error| cause(&error))?;
+    let channel = crate::connect(address).await.map_err(|error| cause(&error))?;
     let mut request = Request::new(());
     let padding = "X".repeat(PADDING_BYTES).parse().expect("ASCII");
     request.metadata_mut().insert(crate::metadata::PADDING, padding);
+    ping(channel, request)
+        .await
+        .map(drop)
+        .map_err(|status| cause(&status))
+}
+
+/// Exchanges one message with a node. The caller limits the time.
+///
+/// # Errors
+/// The connection fails, or the node refuses the credential.
+pub async fn ping(channel: Channel, request: Request<()>) -> Result<Response<()>, Status> {
+    let mut client = tonic::client::Grpc::new(channel);
+    client
+        .ready()
+        .await
+        .map_err(|error| Status::from_error(error.into()))?;
     // No node has this method, so those of every release respond alike.
     let path = PathAndQuery::from_static("/lakebed.v1.NodeHealth/Probe");
     match client
-        .unary::<(), (), _>(request, path, tonic_prost::ProstCodec::default())
+        .unary(request, path, tonic_prost::ProstCodec::default())
         .await
     {
-        Err(status) if status.code() != Code::Unimplemented => Err(cause(&status)),
-        _ => Ok(()),
+        Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(())),
+        result => result,
     }
 }
 

@@ -9,6 +9,7 @@ mod leftovers;
 pub(crate) mod lost_writes;
 mod process;
 mod users;
+mod warmer;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -16,6 +17,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context;
+use lakebed_control_client::controllers::responsive_first;
 use lakebed_control_client::endpoint::{FIRST_XID, PASSWORDS_FROM};
 use lakebed_fs::owner::{Owner, owner_of};
 use lakebed_pghost::ADMIN_ROLE_VARIABLE;
@@ -25,7 +27,7 @@ use lakebed_placement::takeovers::Assignment;
 use lakebed_proto::reason::Reason;
 use lakebed_proto::resources::{Resources, is_minimum};
 use lakebed_proto::v1::{self, ComputeState, EndpointMode};
-use lakebed_scratch::kept::{LIMIT_VARIABLE, SAME_MOUNT_VARIABLE, limit_from_environment};
+use lakebed_scratch::kept::{LIMIT_VARIABLE, SAME_MOUNT_VARIABLE, STANDBY_VARIABLE, limit_from_environment};
 use lakebed_survey::{ADOPT_VARIABLE, Mode};
 use lakebed_types::Lsn;
 use tokio_util::sync::CancellationToken;
@@ -106,6 +108,16 @@ struct Entry {
     claimed_port: Option<u16>,
     /// The port of a compute that has not run yet, in place of its usual one.
     expected_port: Option<u16>,
+    warmer: Option<warmer::Warmer>,
+}
+
+fn path_option(option: &str, path: &Option<PathBuf>) -> Option<String> {
+    Some(format!("--{option}={}", path.as_ref()?.display()))
+}
+
+/// To whom an isolated compute's user ID is assigned.
+fn holder_of(endpoint: &v1::EndpointInfo) -> String {
+    format!("endpoint {} {}", endpoint.id, endpoint.name)
 }
 
 /// All computes.
@@ -347,8 +359,11 @@ impl Computes {
                 .context("cannot prepare the log of Postgres")
                 .map_err(|error| exit_report::status(Code::Unavailable, error))?;
         }
-        let holder = endpoint.map(|endpoint| format!("endpoint {} {}", endpoint.id, endpoint.name));
-        let lease = self.lease(&directory, &holder.unwrap_or_default()).await?;
+        let holder = endpoint.map(holder_of).unwrap_or_default();
+        let (is_warmed, mut lease) = self.take_over(&key, &holder).await;
+        if lease.is_none() {
+            lease = self.lease(&directory, &holder).await?;
+        }
         let access = Access {
             directory,
             // A neighbour that listens on the usual port must not attract the compute's connections to itself.
@@ -408,6 +423,9 @@ impl Computes {
         adjust(&mut recipe);
         recipe
             .environment
+            .extend(is_warmed.then(|| (STANDBY_VARIABLE, "1".to_owned())));
+        recipe
+            .environment
             .push((lakebed_pghost::DETACHES_VARIABLE, "1".to_owned()));
         recipe
             .environment
@@ -460,28 +478,38 @@ impl Computes {
         Ok(process)
     }
 
-    fn recipe(&self, target: &Target, process: &Process, endpoint: Option<&v1::EndpointInfo>) -> Recipe {
+    /// The arguments that computes and warmers share. `holder` names the credentials.
+    fn arguments(&self, target: &Target, directory: &Path, holder: Option<&str>) -> Vec<String> {
         let common = &self.common;
         let mut arguments = vec![
             "compute".to_owned(),
-            format!("--connect=lakebed://{}/{}", common.controller, target.path()),
-            format!("--dir={}", process.directory.display()),
-            format!("--pg-port={}", process.port),
+            format!(
+                "--connect=lakebed://{}/{}",
+                responsive_first(common.controller.split(',').map(str::to_owned).collect()).join(","),
+                target.path()
+            ),
+            format!("--dir={}", directory.display()),
             format!("--run-as={}", common.run_as),
-            // The agent deletes them in the background, so that a large cache does not delay the next start.
-            "--keep-scratch".to_owned(),
         ];
+        let credentials = holder.and_then(|holder| credentials::directory(common, holder));
+        arguments.extend(path_option("credentials", &credentials));
+        arguments.extend(path_option("shim", &common.shim));
+        arguments
+    }
+
+    fn recipe(&self, target: &Target, process: &Process, endpoint: Option<&v1::EndpointInfo>) -> Recipe {
+        let common = &self.common;
+        let mut arguments = self.arguments(target, &process.directory, endpoint.map(|it| it.name.as_str()));
+        arguments.push(format!("--pg-port={}", process.port));
+        // The agent deletes them in the background, so that a large cache does not delay the next start.
+        arguments.push("--keep-scratch".to_owned());
         arguments.extend(common.encrypt_scratch.then(|| "--encrypt-scratch".to_owned()));
         arguments.extend(endpoint.and_then(|endpoint| match endpoint.mode() {
             EndpointMode::Replica => Some("--replica".to_owned()),
             EndpointMode::Fixed => Some(format!("--at-lsn={}", Lsn(endpoint.lsn))),
             _ => None,
         }));
-        let credentials = endpoint.and_then(|endpoint| credentials::directory(common, &endpoint.name));
-        let path = |option, path: &Option<PathBuf>| Some(format!("--{option}={}", path.as_ref()?.display()));
-        arguments.extend(path("credentials", &credentials));
-        arguments.extend(path("pg-bin", &process.pg_bin));
-        arguments.extend(path("shim", &common.shim));
+        arguments.extend(path_option("pg-bin", &process.pg_bin));
         arguments.extend(
             common
                 .local_cache_bytes
@@ -551,6 +579,14 @@ impl Computes {
         process.stop.cancel();
         process.ended.cancelled().await;
         process.cgroup.remove();
+        // It had exited, and a standby has its directory by now.
+        if lock(&self.entries)[key]
+            .warmer
+            .as_ref()
+            .is_some_and(|warmer| !warmer.stop.is_cancelled())
+        {
+            return Some(process.info());
+        }
         if let Some(timeline) = process.kept_timeline() {
             tokio::task::block_in_place(|| self.kept.store(timeline, &process.directory));
         }

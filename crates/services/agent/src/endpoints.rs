@@ -3,6 +3,7 @@
 //! A gateway's first connection wakes an endpoint, after the controllers have confirmed that it is this agent's. From then on
 //! a task watches it (`run`), and suspends it with the consent of the gateways (`suspend`).
 
+mod branch_login;
 mod controllers;
 pub(crate) mod credentials;
 mod departure;
@@ -29,6 +30,7 @@ mod samples;
 mod service;
 mod sessions;
 mod settings;
+mod standbys;
 mod supervisor;
 mod suspend;
 mod tunnel;
@@ -180,6 +182,7 @@ pub struct Agent {
     computes: Computes,
     controllers: Controllers,
     feeds: feeds::Feeds,
+    standbys: standbys::Standbys,
     slots: Mutex<BTreeMap<String, Arc<Slot>>>,
     metrics: Metrics,
     /// Why the last heartbeat failed.
@@ -225,6 +228,7 @@ impl Agent {
             feeds,
             computes,
             info,
+            standbys: Default::default(),
             slots: Mutex::default(),
             metrics: Metrics::default(),
             trouble: Mutex::new(Some("it has not registered with the controllers yet".to_owned())),
@@ -316,6 +320,7 @@ impl Agent {
         };
         futures::future::join_all(self.slots().into_iter().map(stop)).await;
         self.feeds.stop_all().await;
+        self.standbys.finish().await;
         self.computes.stop_all().await;
         self.stopped.cancel();
         self.say_goodbye(running).await;

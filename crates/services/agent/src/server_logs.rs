@@ -207,7 +207,7 @@ impl ServerLogs {
         Ok(())
     }
 
-    fn try_copy(&self, home: &Path, has_stopped: bool) -> io::Result<()> {
+    pub(crate) fn try_copy(&self, home: &Path, has_stopped: bool) -> io::Result<()> {
         let Some(journal) = lock(&self.holders).get(home).cloned() else {
             return Ok(());
         };

@@ -18,6 +18,7 @@ use base64::engine::general_purpose::STANDARD;
 use lakebed_auth::token::Trust;
 use lakebed_auth::{Authority, Target};
 use lakebed_placement::access::Tokens;
+use lakebed_proto::access::Rpc;
 use lakebed_proto::access::{Audit, Call, Rule, Subject, method, peer, rule};
 use lakebed_proto::metadata::{CALLER, MADE};
 use lakebed_transport::Caller;
@@ -28,6 +29,7 @@ use tonic::{Code, Status};
 use crate::audit::Entry;
 use crate::controller::{Controller, MAX_REQUEST_BYTES};
 use crate::forward;
+use crate::service::owners::Owner;
 
 /// A response whose audit record describes what the call has `made`.
 pub(crate) fn with_audit_result<T>(message: T, made: &str) -> tonic::Response<T> {
@@ -196,7 +198,11 @@ async fn run(
         .into_iter()
         .map(|action| Entry::new(caller, action, &details, tenant))
         .collect();
-    let require = |target| caller.require(&action, roles.unwrap_or(rule.roles), target);
+    let rpc = Rpc::from_path(request.uri().path());
+    let require = |target| match Owner::may_try(controller, &caller.principal, rpc, target) {
+        true => Ok(()),
+        false => caller.require(&action, roles.unwrap_or(rule.roles), target),
+    };
     // A branch's token has the name from before any rename.
     let allowed =
         require(target(&subject, tenant)).or_else(|status| match controller.timeline_of(&subject) {

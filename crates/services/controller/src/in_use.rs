@@ -7,6 +7,7 @@ use futures::StreamExt;
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::FuturesUnordered;
 use lakebed_placement::{State, Timeline};
+use lakebed_proto::v1::witness_client::WitnessClient;
 use lakebed_proto::{convert, v1};
 use lakebed_types::{Lsn, NodeId, TenantId, Term, TimelineId};
 use tokio::time::{Instant, timeout_at};
@@ -71,6 +72,24 @@ impl Members {
             }
         }
         None
+    }
+
+    /// Whether a quorum has heard nothing from the writer for this long.
+    pub async fn miss_writer(&self, nodes: &Nodes, time: Duration) -> bool {
+        let (mut asked, mut witnesses) = (FuturesUnordered::new(), Vec::new());
+        for (node, address) in &self.addresses {
+            let name = self.name.clone();
+            let call = async |channel| WitnessClient::new(channel).get_writer_silence(name).await;
+            asked.push(async move { (*node, nodes.call(address, time, call).await) }.boxed());
+        }
+        while let Some((node, response)) = asked.next().await {
+            let silence = response.ok().and_then(|it| it.millis).map(Duration::from_millis);
+            witnesses.extend((silence >= Some(time)).then_some(node));
+            if self.set.is_quorum(|node| witnesses.contains(&node)) {
+                return true;
+            }
+        }
+        false
     }
 
     /// Whether a quorum stays without a proposer for [`STALE_AFTER`]. A safekeeper whose disk hangs goes on reporting one that

@@ -1,7 +1,9 @@
 //! Has a new branch's endpoint [inherit](lakebed_controller_core::inheritance) from its source's.
 
-use lakebed_controller_core::inheritance::for_new_branch;
+use lakebed_controller_core::inheritance::{for_new_branch, policy_for_new_branch};
 use lakebed_placement::Rejection;
+use lakebed_placement::entry::LogEntry;
+use lakebed_placement::replicated::TableChange;
 use lakebed_types::{TenantId, TimelineId};
 
 use crate::controller::{Controller, PROPOSE_TIMEOUT};
@@ -13,13 +15,33 @@ pub(crate) async fn inherit_from_parent(
     tenant: TenantId,
     timeline: TimelineId,
 ) -> Result<(), ProposeError> {
-    let Some(change) = for_new_branch(&controller.raft.state(), tenant, timeline) else {
-        return Ok(());
+    let inherit = async {
+        let options = for_new_branch(&controller.raft.state(), tenant, timeline);
+        if let Some(change) = options {
+            controller.raft.propose(change.into(), PROPOSE_TIMEOUT).await?;
+        }
+        let policy = policy_for_new_branch(
+            &controller.raft.state(),
+            &controller.raft.tables(),
+            tenant,
+            timeline,
+        );
+        if let Some(change) = policy.map(|it| TableChange::Policy(it.into())) {
+            let entry = |at_unix_micros| LogEntry::Tables {
+                at_unix_micros,
+                change,
+            };
+            controller
+                .raft
+                .propose_entry(None, entry, PROPOSE_TIMEOUT)
+                .await?;
+        }
+        Ok(())
     };
-    match controller.raft.propose(change.into(), PROPOSE_TIMEOUT).await {
+    match inherit.await {
         Err(ProposeError::Rejected(Rejection::EndpointChanged(_) | Rejection::NoEndpoint(_))) => {
             Err(ProposeError::Busy)
         }
-        outcome => outcome.map(drop),
+        result => result,
     }
 }

@@ -20,6 +20,7 @@ mod repair;
 mod residents;
 mod set_aside;
 mod shard_loads;
+mod standby;
 mod takeovers;
 
 use std::sync::Arc;
@@ -122,6 +123,7 @@ async fn lead(controller: &Arc<Controller>, task: Task, work: &mut JoinSet<()>) 
                 work.spawn(archive::run(controller.clone()));
                 work.spawn(crate::accounting::metrics::run(controller.clone()));
                 work.spawn(keys::run(controller.clone()));
+                work.spawn(standby::run(controller.clone()));
             }
         }
         if matches!(standing, Standing::NeedsRecovery(_)) && controller.needs_recovery().is_none() {

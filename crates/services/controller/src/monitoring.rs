@@ -57,6 +57,14 @@ pub fn sample(controller: &Arc<Controller>, samples: &mut Samples) {
         let at = inventory.clock_unix_micros as f64 / 1e6 - age_ms as f64 / 1e3;
         samples.add("lakebed_cluster_backup_timestamp_seconds", &[], at.round());
     }
+    for (endpoint, standby) in controller.core().standbys.all() {
+        let is_warm = standby.state() == v1::StandbyState::Warm;
+        samples.add(
+            "lakebed_standby_warm",
+            &[("endpoint", endpoint)],
+            u8::from(is_warm).into(),
+        );
+    }
     sample_followers(controller, samples);
     sample_limits(controller, samples);
     crate::accounting::metrics::sample(controller, samples);

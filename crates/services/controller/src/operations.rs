@@ -96,7 +96,18 @@ pub(crate) async fn begin(
         ));
     }
     let begun = async {
-        let operation = plan.await?;
+        let mut operation = plan.await?;
+        // A token's password would open the new state before the parent's credentials are removed from it.
+        if controller
+            .raft
+            .tables()
+            .owners()
+            .of(tenant, operation.branch.timeline)
+            .is_some()
+            && std::mem::take(&mut operation.keeps_passwords)
+        {
+            operation.notice("this is a token's branch, so its earlier passwords no longer work");
+        }
         check_operation(controller, &operation).await?;
         journal.begin(operation, None).await
     };

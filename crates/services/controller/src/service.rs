@@ -29,6 +29,7 @@ pub(crate) mod mask_keys;
 pub(crate) mod members;
 pub(crate) mod nodes;
 mod operations;
+pub(crate) mod owners;
 mod renewals;
 pub(crate) mod replacements;
 pub(crate) mod restore;

@@ -15,6 +15,7 @@ use lakebed_placement::{
     ClusterIdentity, Joining, Name, NodeRole, Rejection, RejectionKind, Retention, ShardPlacement, State,
     Tenant, TenantState, Timeline, TimelineState,
 };
+use lakebed_placement::{limits, owners};
 use lakebed_proto::{convert, v1};
 use lakebed_types::{PgVersion, ShardIdentity, TenantId, TimelineId};
 use tonic::Status;
@@ -212,9 +213,13 @@ pub fn address(text: &str) -> Result<String, Status> {
 pub fn rejected(rejection: &Rejection) -> Status {
     let text = rejection.to_string();
     match rejection.kind() {
-        _ if *rejection == lakebed_placement::limits::TOO_MANY_BRANCHES => Status::failed_precondition(text),
+        _ if [limits::TOO_MANY_BRANCHES, owners::TOO_MANY_BRANCHES].contains(rejection) => {
+            Status::failed_precondition(text)
+        }
         // To agents and gateways, a failed precondition means that the endpoint has moved.
-        _ if *rejection == lakebed_placement::limits::TOO_MANY_COMPUTES => Status::resource_exhausted(text),
+        _ if [limits::TOO_MANY_COMPUTES, owners::TOO_MANY_COMPUTES].contains(rejection) => {
+            Status::resource_exhausted(text)
+        }
         RejectionKind::NotFound => Status::not_found(text),
         RejectionKind::AlreadyExists => Status::already_exists(text),
         RejectionKind::Precondition => Status::failed_precondition(text),

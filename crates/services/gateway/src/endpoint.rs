@@ -15,6 +15,7 @@ use crate::directory::{cause, is_unknown_name};
 use crate::endpoints::Environment;
 use crate::limit::{Bucket, MINUTE};
 use crate::link::{Link, Member};
+use crate::liveness::ping;
 use crate::lock;
 use crate::readers::group;
 use crate::readers::health::Health;
@@ -27,8 +28,12 @@ pub const FRESH: Duration = Duration::from_millis(250);
 pub const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the controllers may take before a cached route is used.
 pub const CACHED_AFTER: Duration = Duration::from_secs(1);
-/// While an agent does not answer, the controllers are asked at this interval whether the endpoint has moved.
-const MOVE_POLL: Duration = Duration::from_millis(500);
+/// Once an agent has not answered for this long, the controllers are asked whether the endpoint has moved.
+const AGENT_SILENCE: Duration = Duration::from_millis(500);
+/// The interval of further checks. They share an answer while it is [`FRESH`].
+const MOVE_POLL: Duration = Duration::from_millis(90);
+/// The connection's keep-alive has ended the link by then.
+const PING_TIMEOUT: Duration = Duration::from_secs(10);
 /// A failed login wakes an endpoint at most once in this time, to replace a snapshot of verifiers that may be stale.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(300);
 
@@ -187,15 +192,13 @@ impl Endpoint {
         step: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
         let moved = async {
-            loop {
+            sleep(AGENT_SILENCE).await;
+            while !self
+                .resolve()
+                .await
+                .is_ok_and(|current| supersedes(&current, route))
+            {
                 sleep(MOVE_POLL).await;
-                if self
-                    .resolve()
-                    .await
-                    .is_ok_and(|current| supersedes(&current, route))
-                {
-                    return;
-                }
             }
         };
         let silent = || Failure::Transient(format!("agent {} or its compute did not answer", route.agent));
@@ -321,7 +324,8 @@ impl Endpoint {
                 let (began, metrics) = (Instant::now(), &endpoint.environment.metrics);
                 let woken = endpoint.attach().await;
                 metrics.wakes.count(if woken.is_ok() { "ok" } else { "failed" });
-                if woken.is_ok() {
+                if let Ok(link) = &woken {
+                    tokio::spawn(endpoint.clone().watch_agent(link.clone()));
                     metrics.wake_seconds.observe(began.elapsed().as_secs_f64());
                 }
                 let mut state = lock(&endpoint.state);
@@ -343,6 +347,22 @@ impl Endpoint {
                 .shared()
         };
         state.wake.get_or_insert_with(start).clone()
+    }
+
+    /// Resolves the endpoint while its agent is silent. That ends the link if the endpoint has moved.
+    async fn watch_agent(self: Arc<Self>, link: Arc<Link>) {
+        let (endpoint, link) = (&*self, &*link);
+        let check = || async move {
+            let (route, response) = (link.route(), ping(link.agent.clone()).map(Ok));
+            endpoint
+                .guard(&route, Instant::now() + PING_TIMEOUT, response)
+                .await
+                .is_ok()
+        };
+        tokio::select! {
+            () = link.ended() => {}
+            () = link.liveness.watch(check) => {}
+        }
     }
 
     /// Attaches to a replica's successor even if all sessions stay parked, in order to see how that compute ends.

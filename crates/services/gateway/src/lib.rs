@@ -24,6 +24,7 @@ mod handshake;
 mod limit;
 mod link;
 mod listing;
+mod liveness;
 mod login;
 mod metrics;
 mod networks;

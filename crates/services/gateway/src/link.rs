@@ -32,6 +32,7 @@ use tonic::{Request, Status, Streaming};
 use crate::directory::cause;
 use crate::endpoint::Route;
 use crate::endpoints::Environment;
+use crate::liveness::Liveness;
 use crate::lock;
 use crate::metrics::Counted;
 use crate::pool::Pools;
@@ -135,7 +136,8 @@ pub struct Link {
     pub admissions: tokio::sync::Semaphore,
     /// Limits the idle sessions that a survey examines at once.
     pub surveys: Arc<tokio::sync::Semaphore>,
-    agent: Channel,
+    pub agent: Channel,
+    pub liveness: Liveness,
     pools: OnceLock<Arc<Pools>>,
     handed_over: OnceLock<Instant>,
     /// Of a replica that was suspended: no session has read beyond it.
@@ -185,6 +187,7 @@ impl Link {
             admissions: tokio::sync::Semaphore::new(MAX_ADMISSIONS),
             surveys: Arc::new(tokio::sync::Semaphore::new(MAX_SURVEYS)),
             agent,
+            liveness: Liveness::default(),
             pools: OnceLock::new(),
             handed_over: OnceLock::new(),
             announced: OnceLock::new(),

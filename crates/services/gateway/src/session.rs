@@ -157,6 +157,7 @@ impl Session {
             key.take()
                 .map(|key| Target::new(member.link.clone(), pooler, key)),
         );
+        let link = member.link.clone();
         let mut hold = false;
         let mut drain: Option<Box<Drain>> = None;
         // The blockers with which the session has answered the hold of a handover.
@@ -231,7 +232,7 @@ impl Session {
                 },
                 () = self.closing.cancelled(), if !is_closing => continue,
                 () = Drain::changed(drain.as_deref_mut()) => continue,
-                event = self.relay.pump(wire, hold || has_saved) => match event {
+                event = link.liveness.observe(self.relay.pump(wire, hold || has_saved)) => match event {
                     Event::Held if self.relay.wants_to_leave() => return Parting::Close(None),
                     Event::Held => {
                         self.relay.cancel.clear();
@@ -309,7 +310,11 @@ impl Session {
                         {
                         }
                     };
-                    let _ = Box::pin(timeout(LAST_WORDS, draining)).await;
+                    let limit = match link.liveness.is_silent() {
+                        true => Duration::ZERO,
+                        false => LAST_WORDS,
+                    };
+                    let _ = Box::pin(timeout(limit, draining)).await;
                     return Parting::Close(Some((*why).clone()));
                 }
             }

@@ -96,6 +96,8 @@ pub use turns::Turns;
 const TELL_KEPT: Duration = Duration::from_secs(5);
 /// A reader that sees nothing ingested for this long says so: a safekeeper that has the WAL needs no second to send it.
 const STALL: Duration = Duration::from_secs(1);
+/// How often a waiting reader tells the feed to use a safekeeper that is known to have more.
+const URGE: Duration = Duration::from_millis(100);
 /// How often the caches in memory are aged.
 const CACHE_AGE: Duration = Duration::from_secs(300);
 /// See [`Node::disk_reads`].
@@ -634,7 +636,14 @@ pub async fn wait_for(timeline: &Timeline, lsn: Lsn, patience: Duration) -> Resu
             }
         }
     });
-    match reached.await {
+    let mut reached = std::pin::pin!(reached);
+    let reached = loop {
+        match tokio::time::timeout(URGE, &mut reached).await {
+            Ok(reached) => break reached,
+            Err(_) => timeline.reader_waits.notify_waiters(),
+        }
+    };
+    match reached {
         Ok(true) => Ok(()),
         _ => Err(NodeError::ParentBehind {
             parent: timeline.identity.timeline,

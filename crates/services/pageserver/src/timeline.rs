@@ -276,6 +276,8 @@ pub struct Timeline {
     encryptor: Encryptor,
     /// Notified by readers whose WAL does not arrive.
     stalled: Notify,
+    /// Notified repeatedly while a reader waits for WAL, and sooner than `stalled`.
+    pub(crate) reader_waits: Notify,
     /// It has no feed, only watches.
     dormant: AtomicBool,
     /// Its load since it was opened.
@@ -417,6 +419,7 @@ impl Timeline {
             detacher: Detacher::new(&common, &reader, &layers),
             encryptor: Encryptor::new(&layers),
             stalled: Notify::new(),
+            reader_waits: Notify::new(),
             dormant: AtomicBool::new(false),
             pages_served: AtomicU64::new(0),
             wal_bytes_ingested: AtomicU64::new(0),

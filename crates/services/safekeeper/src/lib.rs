@@ -41,6 +41,7 @@ mod storage;
 pub mod timeline;
 pub mod view;
 pub mod wire;
+mod witness;
 mod write;
 
 pub use catch_up::CatchUp;

@@ -49,6 +49,7 @@ use crate::service::Service;
 use crate::storage::data_dir::{DataDir, Name};
 use crate::timeline::{self, LoadError, Loaded, Timeline};
 use crate::wire;
+use crate::witness::Witness;
 use crate::write::propose;
 
 /// Timelines that are read from disk at the same time at the start: each waits for some fsyncs, which a file system serves
@@ -198,6 +199,8 @@ impl Safekeeper {
             self.serve_stream(encryption::run(self.clone()));
             let service = SafekeeperServer::new(Service::new(self.clone()))
                 .max_decoding_message_size(wire::MAX_APPEND_BYTES + MESSAGE_OVERHEAD_BYTES);
+            let witness = v1::witness_server::WitnessServer::new(Witness::start(self.clone()));
+            let routes = more.add_service(service).add_service(witness);
             let door = Door {
                 stream: stream::PROPOSE,
                 ending: self.ending.clone(),
@@ -208,14 +211,11 @@ impl Safekeeper {
             let ending = self.ending.clone();
             let server = GrpcServer::with_connections(connections)
                 .ping_timeout(KEEPALIVE)
-                .serve_until(
-                    protect(more.add_service(service), MESSAGE_OVERHEAD_BYTES),
-                    async move {
-                        shutdown.cancelled().await;
-                        // Streams have no end of their own, and the server waits for them.
-                        ending.cancel();
-                    },
-                );
+                .serve_until(protect(routes, MESSAGE_OVERHEAD_BYTES), async move {
+                    shutdown.cancelled().await;
+                    // Streams have no end of their own, and the server waits for them.
+                    ending.cancel();
+                });
             let overdue = async {
                 self.ending.cancelled().await;
                 tokio::time::sleep(END_GRACE).await;

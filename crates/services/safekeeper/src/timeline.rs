@@ -44,6 +44,7 @@ use crate::storage::wal_files::WalFiles;
 use crate::storage::wal_store::WalStoreError;
 use crate::view::{Shards, View};
 use crate::wire;
+use crate::witness::WriterSignals;
 use crate::write::intake::{Intake, IntakeError};
 use crate::write::propose::ProposerStream;
 
@@ -297,6 +298,7 @@ pub struct Timeline {
     scrub: std::sync::Mutex<ScrubStatus>,
     /// Open streams of proposers.
     pub proposers: Gauge,
+    pub(crate) signals: WriterSignals,
     metrics: Metrics,
     /// In one of the gauges.
     counted: AtomicBool,
@@ -356,6 +358,7 @@ impl Timeline {
             backup: std::sync::Mutex::default(),
             scrub: std::sync::Mutex::default(),
             proposers: Gauge::default(),
+            signals: WriterSignals::default(),
             metrics: metrics.clone(),
             counted: AtomicBool::new(true),
             plaintext: AtomicU64::new(1),

@@ -120,7 +120,7 @@ pub fn deletion(backup: &State, timeline: TimelineId) -> Checked {
     )
 }
 
-/// A new leader gives each agent a whole timeout to be heard.
+/// A new leader gives each agent a whole timeout to be heard, unless the endpoint has a standby.
 pub fn assignment(s: &Site, entry: &LogEntry) -> Checked {
     let (name, agent) = match (log::command(entry), log::table_change(entry)) {
         (Some(Command::Change(Change::Endpoint(EndpointChange::Assign { name, agent, .. }))), _)
@@ -131,6 +131,7 @@ pub fn assignment(s: &Site, entry: &LogEntry) -> Checked {
         .log
         .state
         .find_endpoint(name.as_str())
+        .filter(|found| !s.log.state.0.tables().policies().of(*found).standby)
         .and_then(|found| s.agents.host(found));
     let is_unheard = |id: NodeId| {
         !s.agents.restarted.contains(&id)

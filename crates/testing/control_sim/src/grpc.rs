@@ -46,6 +46,7 @@ macro_rules! rpc {
 }
 
 pub mod services {
+    pub use lakebed_proto::v1::endpoint_policies_server::EndpointPolicies as _;
     pub use lakebed_proto::v1::platforms_server::Platforms as _;
     pub use lakebed_proto::v1::{
         agent_placement_server::AgentPlacement as _, branch_imports_server::BranchImports as _,

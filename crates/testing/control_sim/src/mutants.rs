@@ -97,10 +97,10 @@ pub enum Mutant {
 /// Each mutant, the rule that it must break, and the seed with which it last did.
 #[rustfmt::skip]
 pub const MUTANTS: [(Mutant, Rule, u64); 36] = [
-    (Mutant::UnfencedSafekeepers, Rule::MembersKeepTimelines, 12),
+    (Mutant::UnfencedSafekeepers, Rule::MembersKeepTimelines, 4294967308),
     (Mutant::UnfencedPageservers, Rule::PageserversMatchState, 60 + (4 << 32)),
     (Mutant::UnconfirmedLeader, Rule::MembersKeepTimelines, 28 + (5 << 32)),
-    (Mutant::TokenOutlivesTimeout, Rule::MembersKeepTimelines, 28),
+    (Mutant::TokenOutlivesTimeout, Rule::MembersKeepTimelines, 4294967324),
     (Mutant::MoveKeepsGeneration, Rule::Invariant("a new owner has a higher generation"), 0),
     (Mutant::ProgressIsCompletion, Rule::BranchesAreReadable, 64),
     (Mutant::SettlesWithoutQuorum, Rule::QuorumsHaveCommits, 72),
@@ -109,7 +109,7 @@ pub const MUTANTS: [(Mutant, Rule, u64); 36] = [
     (Mutant::StartIgnoresWriter, Rule::OnlyTakeoverFences, 6),
     (Mutant::StartIgnoresAssignment, Rule::TakeoverFencesPredecessors, 12 + (1 << 32)),
     (Mutant::DeletesBeforeBackup, Rule::BackupPrecedesDeletion, 0),
-    (Mutant::IgnoresObjections, Rule::OutdatedLeaderRests, 4),
+    (Mutant::IgnoresObjections, Rule::OutdatedLeaderRests, 8589934596),
     (Mutant::RecoveryTrustsBackup, Rule::QuorumsHaveCommits, 80 + (2 << 32)),
     (Mutant::RefusalIsSilence, Rule::AgentsGetTheirTimeout, 2),
     (Mutant::LeaderForgetsOperations, Rule::OperationsEnd, 2),

@@ -37,6 +37,8 @@ pub struct Network {
     pub disrupts_joins: bool,
     /// Until when.
     pub down: BTreeMap<Link, Duration>,
+    /// When these agents froze with their computes. It lasts while their links are down.
+    pub frozen: BTreeMap<NodeId, Duration>,
     /// The longest time in milliseconds that each of these takes for a request.
     pub slow: BTreeMap<NodeId, u64>,
     /// No message is late or lost after this time, so far.

@@ -157,6 +157,7 @@ pub async fn execute(node: NodeId, call: &Call) -> Result<Reply, Status> {
                     .collect(),
             });
         }
+        "Probe" => return Err(Status::unimplemented("")),
         "ReadMeter" => return reply(()),
         _ => None,
     };

@@ -9,6 +9,7 @@ use tonic::Status;
 
 use crate::Mutant;
 use crate::grpc::{self, Call, Reply, reply};
+use crate::network::Link;
 use crate::site::Site;
 
 #[derive(Debug)]
@@ -76,6 +77,27 @@ pub fn execute(s: &mut Site, node: NodeId, call: &Call) -> Option<Result<Reply, 
                 commit_lsn: end,
                 backup_lsn: end,
                 proposers: has_writer && !hides_writers,
+            })));
+        }
+        "GetWriterSilence" => {
+            let id = grpc::named(&Some(call.message()));
+            let primary = s
+                .log
+                .state
+                .endpoints()
+                .find(|it| it.timeline.0 == id && it.timeline.1.primary() == Some(it.name))?;
+            let heard = match s.agents.host(primary) {
+                Some(host) => s
+                    .network
+                    .frozen
+                    .get(&host)
+                    .filter(|_| !s.is_up(Link::From(host)))
+                    .copied()
+                    .unwrap_or(s.log.now),
+                None => s.timelines.all.get(&id)?.seen_until,
+            };
+            return Some(reply(message!(WriterSilence {
+                millis: s.log.now.saturating_sub(heard).as_millis() as u64
             })));
         }
         "FindBoundary" => {

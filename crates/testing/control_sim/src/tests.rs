@@ -101,7 +101,10 @@ fn the_control_plane_is_safe_and_settles() {
             && (kind.ends_with(":undoing")
                 || kind.starts_with("unstored:res") && kind.ends_with(":preparing"))
     };
-    expected.retain(|kind| kind != "Change" && !is_instant(kind));
+    // The world has neither tokens nor a limit on branches.
+    expected.retain(|kind| {
+        !["Change", "Tables(Owner", "Tables(PastLimit"].contains(&kind.as_str()) && !is_instant(kind)
+    });
     // A phase that was missed gets more seeds that aim at it.
     for (index, aim) in requests::aims().enumerate() {
         for (of, focus) in [("client", 2), ("stored", 2), ("unstored", 3)] {

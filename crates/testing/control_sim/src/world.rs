@@ -177,7 +177,10 @@ fn inject_fault(s: &mut Site) {
         1 | 2 if s.log.lost.is_some() => return,
         1 => vec![Link::From(node)],
         // Like a frozen process: most of its messages arrive later.
-        2 => vec![Link::To(node), Link::From(node)],
+        2 => {
+            s.network.frozen.insert(node, s.log.now);
+            vec![Link::To(node), Link::From(node)]
+        }
         3 => vec![Link::Store],
         4 | 5 if AGENTS.contains(&node) => return s.restart_agent(node),
         4 => {
@@ -314,5 +317,7 @@ mod port;
 mod refusals;
 #[cfg(test)]
 mod sick_nodes;
+#[cfg(test)]
+mod standby;
 #[cfg(test)]
 mod tenants;

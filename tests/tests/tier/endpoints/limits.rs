@@ -299,10 +299,43 @@ fn counts_hold_under_concurrent_requests_and_block_no_repair() {
     let lsn = cluster.sql(endpoint, "select pg_current_wal_flush_lsn()");
     cluster.run(&["restore", &endpoint.replace('-', "/"), "--at", &lsn]);
     assert_eq!(cluster.sql(endpoint, "select 1"), "1");
+    // No limit keeps a protected branch from waking, or the past from being read.
+    cluster.run(&["branch", "protect", "acme/main"]);
+    assert_eq!(cluster.sql(MAIN, "select 1"), "1");
+    cluster.run(&[
+        "endpoint",
+        "create",
+        "past",
+        "--branch",
+        &endpoint.replace('-', "/"),
+        "--at",
+        &lsn,
+    ]);
+    assert_eq!(cluster.sql("past", "select 1"), "1");
+    let idle = created
+        .iter()
+        .find(|it| *it != endpoint)
+        .unwrap()
+        .replace('-', "/");
+    cluster.run(&["branch", "delete", &idle]);
+    let undeleted = cluster
+        .command(&["branch", "undelete", &idle, "--as", "back"])
+        .output()
+        .unwrap();
+    assert!(
+        String::from_utf8_lossy(&undeleted.stderr).contains("is isolated"),
+        "{undeleted:?}"
+    );
+
     let limits = set_limits(&cluster, &["--computes", "none"]);
     assert_eq!(
         limits["usage"],
         json!([{ "limit": "branches", "endpoint": null, "used": 4, "allowed": 3 }])
     );
-    cluster.run(&["endpoint", "start", MAIN]);
+    cluster.run(&["endpoint", "start", &idle.replace('/', "-")]);
+
+    set_limits(&cluster, &["--branches", "none", "--local-disk", "1GiB"]);
+    cluster.run(&["branch", "create", "acme/small"]);
+    let limits = [MAIN, "acme-small"].map(|it| cluster.show(it)["local_disk_bytes"].as_u64());
+    assert_eq!(limits, [None, Some(1 << 30)]);
 }

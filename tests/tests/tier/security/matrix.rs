@@ -31,7 +31,7 @@ const TENANT_READS: &str = "GetBranchHistory ResolveTime ListBranchTree ListSnap
 const TENANT_CHANGES: &str = "SetRetention CreateBranch RestoreBranch ResetBranch DetachBranch DeleteBranch UndeleteBranch \
     UpdateBranch CreateSnapshot DeleteSnapshot RestoreSnapshot SetSnapshotSchedule ReplaceBranch UpgradeAndSwitch CancelOperation DeleteBranchKeepingChildren \
     ProtectBranch ChangeSettings CreateEndpoint UpdateEndpoint DeleteEndpoint ControlEndpoint ControlLakeJob DeleteLakeJob EraseLakeJob \
-    SetAccessRules CreateEndpointWithPolicy UpdateEndpointWithPolicy \
+    GetBranchLogin SetAccessRules CreateEndpointWithPolicy UpdateEndpointWithPolicy \
     AdoptPlatform GetPlatformAdoption UpdateTenant HandOverEndpoint UpgradeBranch GetBranchUpgrade AbortBranchUpgrade ReadEndpointLog ListSessions";
 const BRANCH_READS: &str = "GetMember ResolveBranch ResolveTime GetTimelineStatus ReadWal FollowWal FindBoundary GetRelation ListRelations \
     GetLsnByTime LeaseHistory GetConfiguration GetKeyCondition ReportXmin PAGES";
@@ -130,6 +130,8 @@ impl Victim {
                 ("string", "endpoint") => b"acme-main".to_vec(),
                 ("string", "name") if rpc.request.contains("Endpoint") => b"acme-main".to_vec(),
                 ("string", "name") if rpc.request.contains("LakeJob") => b"job".to_vec(),
+                ("string", "name") if rpc.request == "DeleteBranchRequest" => b"main".to_vec(),
+                ("string", "from") => b"dev".to_vec(),
                 ("bytes", "tenant") => self.tenant.0.to_vec(),
                 ("bytes", "timeline") => self.timeline.0.to_vec(),
                 ("TimelineRef", _) => self.timeline().encode_to_vec(),
@@ -177,6 +179,9 @@ impl Victim {
             "ShardInventories" => &["p101"],
             "EndpointPolicies" => &["c1", "c2"],
             "ReaderProbes" => &["a1"],
+            "BranchTokens" => &["c1", "c2"],
+            "BranchLogins" | "Standbys" => &["a1"],
+            "Witness" => &["s1"],
             "Raft" => &["c1"],
             "Safekeeper" => &["s1"],
             "Pageserver" | "StandbyFeedback" => &["p101"],
@@ -353,6 +358,7 @@ fn nothing_opens_without_the_right_credential() {
     );
     let (compute, replica) = (scoped("compute", "acme/main"), scoped("replica", "acme/main"));
     let (sibling, foreign) = (scoped("compute", "acme/dev"), scoped("compute", "rival/main"));
+    let owner = scoped("branches", "acme/main");
     let observer = token(&cluster, "observer --role viewer");
     for node in ["c1", "c2", "s1", "p101", "a1", "g1"] {
         let status = |token: &Token| https(&cluster, node, ("GET", "/metrics"), &token.curl(), None).0;
@@ -423,6 +429,7 @@ fn nothing_opens_without_the_right_credential() {
             ],
             TENANT_CHANGES,
         ),
+        case("a branch token", &owner.directory, &[FILTERED, TENANT_READS], ""),
         case("a replica", &replica.directory, &[BRANCH_READS], ""),
         case(
             "the compute",
@@ -580,6 +587,7 @@ fn nothing_opens_without_the_right_credential() {
         let is_list = method == "GET" && lists.contains(&path.as_str());
         let is_content = path.ends_with("/settings")
             || path.ends_with("/policy")
+            || path.ends_with("/log")
             || path.ends_with("/platform-adoption")
             || path.contains("/explain")
             || path.contains("/upgrades/");

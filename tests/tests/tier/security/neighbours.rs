@@ -31,7 +31,8 @@ pub fn in_prepared_sandbox(prepare: impl FnOnce(), test: impl FnOnce(u32)) {
             .output()
             .unwrap();
         let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        return assert!(text.contains("ok. 1 passed"), "{text}");
+        print!("{text}");
+        return assert!(text.contains("ok. 1 passed"), "the test failed in its sandbox");
     }
     fs::write("/run/hosts", "::1 localhost\n127.0.0.1 localhost\n").unwrap();
     let setting = |key| UNIT.lines().find_map(|line| line.strip_prefix(key)).unwrap();
@@ -50,7 +51,7 @@ pub fn in_prepared_sandbox(prepare: impl FnOnce(), test: impl FnOnce(u32)) {
 }
 
 /// With the branches `main` and `dev`.
-fn start(postgres: Installation, first: u32, count: u32) -> Hosted {
+pub fn start(postgres: Installation, first: u32, count: u32) -> Hosted {
     let mut settings = settings(1, 1);
     settings.agent = format!(
         "pg_bin = '{}'\nmax_computes = {}\nkept_files_bytes = '1GiB'\nsettings = ['listen_addresses=127.0.0.1']\n\

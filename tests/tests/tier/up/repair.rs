@@ -10,7 +10,7 @@ use lakebed_tests::{build_dir, lakebed};
 use super::{Up, up_command};
 
 #[test]
-fn main_has_its_port_whoever_starts_it() {
+fn main_has_its_port_whoever_starts_it_and_no_limit_stops_up() {
     let home = temp_dir();
     fs::set_permissions(home.path(), fs::Permissions::from_mode(0o755)).unwrap();
     let (directory, port) = (home.path().join("up"), free_port());
@@ -33,12 +33,49 @@ fn main_has_its_port_whoever_starts_it() {
         wake.output().unwrap().status.success()
     });
     assert_eq!(fs::read_to_string(&output).unwrap(), "");
-    let _reader = File::open(&log).unwrap();
+    let reader = File::open(&log).unwrap();
     wait_until("the connection string", || {
         assert_eq!(up.child.try_wait().unwrap(), None);
         fs::read_to_string(&output).unwrap().contains(&up.connection)
     });
     assert_eq!(up.sql("show port"), port.to_string());
+
+    // Another branch takes the only place for a compute.
+    let dir = format!("--dir={}", directory.display());
+    let run = |command: &str| lakebed(&Vec::from_iter(command.split(' ').chain([dir.as_str()])));
+    for command in [
+        "branch create staging",
+        "compute stop main",
+        "tenant limits default --computes 1",
+        "endpoint update staging --idle-timeout none",
+    ] {
+        run(command);
+    }
+    up.interrupt();
+    drop(reader);
+    up = Up {
+        child: up_command(&directory, port)
+            .stdout(File::create(&output).unwrap())
+            .spawn()
+            .unwrap(),
+        connection: String::new(),
+    };
+    wait_until("staging to start", || {
+        let shown = Command::new(build_dir().join("lakebed"))
+            .args(["endpoint", "show", "staging", &dir])
+            .output();
+        String::from_utf8_lossy(&shown.unwrap().stdout).contains("state: running")
+    });
+    let _reader = File::open(&log).unwrap();
+    wait_until("the connection string", || {
+        assert_eq!(up.child.try_wait().unwrap(), None);
+        fs::read_to_string(&output).unwrap().contains("postgresql://")
+    });
+    assert!(
+        run("tenant limits default")
+            .trim_end()
+            .ends_with("running: staging")
+    );
     up.interrupt();
 }
 

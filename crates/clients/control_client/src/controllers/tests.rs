@@ -88,3 +88,21 @@ async fn a_frozen_controller_times_out() {
         assert_eq!(result.unwrap_err().code(), Code::Unavailable);
     }
 }
+
+#[tokio::test]
+async fn a_hedged_call_leaves_a_silent_controller_but_not_one_that_refuses() {
+    let controllers = Controllers::new(vec![server().0, server().0]);
+    let chosen = || lock(&controllers.chosen).clone().unwrap().0;
+    let refused = controllers.call_hedged(LONG, |client| respond(client, Code::NotFound));
+    assert_eq!(refused.await.unwrap_err().code(), Code::NotFound);
+    let (first, sent) = (chosen(), &Cell::new(0));
+    let first_hangs = |_| async move {
+        if sent.replace(sent.get() + 1) == 0 {
+            std::future::pending::<()>().await;
+        }
+        Ok(Response::new(()))
+    };
+    controllers.call_hedged(LONG, first_hangs).await.unwrap();
+    assert_eq!(sent.get(), 2);
+    assert_ne!(chosen(), first);
+}

@@ -209,6 +209,7 @@ fn add_missing(
         let policy = Policy {
             readers: 0,
             max_lag_ms: None,
+            standby: false,
             ..group.policy
         };
         rows.insert(

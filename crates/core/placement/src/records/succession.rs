@@ -30,7 +30,7 @@ pub(crate) enum Source {
 #[derive(Serialize, Deserialize)]
 pub(crate) struct BackupOf(TimelineId);
 
-/// Creates a branch at a point that is not in its source's present timeline.
+/// Creates a branch at a point that is not in its source's present timeline, or one that has an owner.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
@@ -42,6 +42,9 @@ pub struct NewBranch {
     /// It gets no default endpoint.
     #[serde(default, skip_serializing_if = "crate::state::is_default")]
     pub omits_endpoint: bool,
+    /// See [`owners`](crate::owners). It needs format 10.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<Name>,
 }
 
 impl NewBranch {
@@ -51,22 +54,26 @@ impl NewBranch {
             create,
             source,
             omits_endpoint: false,
+            owner: None,
         }
     }
 
     pub(crate) fn apply(
         self,
         state: &mut State,
-        execute: impl FnOnce(&mut State, Command) -> Result<Outcome, Rejection>,
+        execute: impl FnOnce(&mut State, Command, TimelineId, Option<i64>) -> Result<Outcome, Rejection>,
     ) -> Result<Outcome, Rejection> {
         let untagged = match &self.create {
             Command::Change(Change::Tagged { command, .. }) => command,
             command => command,
         };
-        let (tenant, timeline) = match *untagged {
-            Command::CreateBranch { tenant, timeline, .. } if tenant == self.source.tenant => {
-                (tenant, timeline)
-            }
+        let (tenant, timeline, expires) = match *untagged {
+            Command::CreateBranch {
+                tenant,
+                timeline,
+                expires_unix_micros,
+                ..
+            } if tenant == self.source.tenant => (tenant, timeline, expires_unix_micros),
             _ => {
                 return Err(Rejection::Invalid(
                     "only a new branch of the same tenant has a source",
@@ -74,7 +81,7 @@ impl NewBranch {
             }
         };
         self.source.check(state)?;
-        if execute(state, self.create)? == Outcome::Unchanged {
+        if execute(state, self.create, timeline, expires)? == Outcome::Unchanged {
             return Ok(Outcome::Unchanged);
         }
         let from = self.source.timeline;

@@ -100,9 +100,13 @@ impl Programs {
 
     fn client(&self, name: &str, url: &str) -> Command {
         let mut command = Command::new(self.0.join(name));
+        // Other users can read a program's arguments. The password of a branch token needs no decoding.
+        let password = url.split_once('@').and_then(|(user, _)| user.split(':').nth(2));
+        let url = password.map_or(url.to_owned(), |it| url.replacen(&format!(":{it}@"), "@", 1));
+        command.envs(password.map(|it| ("PGPASSWORD", it)));
         // Two programs run at a time, and their prompts would mix.
         command
-            .args(["--no-password", "--dbname", url])
+            .args(["--no-password", "--dbname", &url])
             .env("PGCLIENTENCODING", "UTF8");
         if env::var_os("PGCONNECT_TIMEOUT").is_none() {
             command.env("PGCONNECT_TIMEOUT", "120");

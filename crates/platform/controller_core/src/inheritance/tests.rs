@@ -174,6 +174,11 @@ impl Site {
         if let Some(change) = for_new_branch(self.log.state(), TENANT, timeline) {
             self.command(change);
         }
+        if let Some(change) =
+            super::policy_for_new_branch(self.log.state(), self.log.tables(), TENANT, timeline)
+        {
+            self.table(TableChange::Policy(change.into()));
+        }
         self.command(Command::TimelineReady {
             tenant: TENANT,
             timeline,
@@ -364,8 +369,18 @@ impl Site {
                 let (policies, primary) = (self.log.tables().policies(), self.primary(branch));
                 let readers: Vec<_> = policies.readers(id).collect();
                 assert_eq!(found.endpoints.len(), readers.len() + 1);
-                one(&(policies.of(primary), policies.read_only_name(primary), readers))
+                one(&(
+                    policies.of(primary).readers,
+                    policies.read_only_name(primary),
+                    readers,
+                ))
             }
+            "Local disk limit" => one(&self
+                .log
+                .tables()
+                .policies()
+                .of(self.primary(branch))
+                .local_disk_bytes),
             "Expiry" => one(&found.expires_unix_micros),
             "Protection" => one(&found.protected),
             "Snapshot schedule" => one(&state.schedule(id)),

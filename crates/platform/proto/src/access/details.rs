@@ -54,6 +54,7 @@ shown! {
             it.local_disk_bytes.map(|value| format!("local_disk_bytes:{value}")),
             it.readers.map(|value| format!("readers:{value}")),
             it.max_lag_ms.map(|value| format!("max_lag_ms:{value}")),
+            it.standby.map(|value| format!("standby:{value}")),
         ];
         fields.into_iter().flatten().reduce(|all, field| all + "," + &field)
     };

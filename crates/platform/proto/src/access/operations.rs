@@ -296,7 +296,7 @@ macro_rules! controller_operations { ($generate:ident) => { $generate! {
     TenantLimits {
         ListLimits(ListLimitsRequest) -> LimitList { Resend, VIEWERS, Never, |r| listed(&r.tenant), tenant }
         SetLimits(SetLimitsRequest) -> LimitsOfTenant
-            { Once, ADMINS, Before, |r| named(&r.tenant, ""), tenant, database_bytes, branches, computes }
+            { Once, ADMINS, Before, |r| named(&r.tenant, ""), tenant, database_bytes, branches, computes, local_disk_bytes }
     }
     TenantSettings {
         UpdateTenant(UpdateTenantRequest) -> TenantInfo
@@ -310,6 +310,12 @@ macro_rules! controller_operations { ($generate:ident) => { $generate! {
     }
     AgentDepartures {
         AnnounceDeparture(Departure) -> DepartureProgress { Resend, &[Agent] }
+    }
+    BranchTokens {
+        CreateBranchToken(CreateBranchTokenRequest) -> CreatedToken {
+            Once, ADMINS, Before, |r| named(&r.tenant, ""), name, tenant, parent, ttl_seconds, login, branch_ttl_seconds, branches, computes
+        }
+        GetBranchLogin(EndpointRef) -> BranchLogin { Resend, MANAGERS, Before, |r| endpoint(&r.name), name }
     }
     KeptFiles {
         CheckKeptFiles(KeptTimelines) -> KeptVerdicts { Resend, &[Agent] }

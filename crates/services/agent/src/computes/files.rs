@@ -9,6 +9,7 @@ use lakebed_fs::discard::{self, DISCARDED, discard};
 use lakebed_pghost::directory::wait_for_predecessor;
 use lakebed_pghost::server_log::{COLLECTED, FAILED_STORE, STANDARD_ERROR};
 use lakebed_scratch::Scratch;
+use lakebed_scratch::kept::STANDBY;
 use lakebed_transport::Security;
 
 use super::as_user;
@@ -33,8 +34,22 @@ pub(super) fn remove_leftovers(directory: &Path) -> io::Result<()> {
     let homes = homes(directory)?;
     let bins = homes.iter().map(|home| home.join(DISCARDED));
     discard::empty(bins.filter(|bin| bin.exists()).collect())?;
-    homes.iter().for_each(|home| discard_abandoned(home));
+    for home in &homes {
+        discard_abandoned(home);
+        discard_standby(home);
+    }
     Ok(())
+}
+
+pub(super) fn discard_standby(home: &Path) {
+    let (files, bin) = ([home.join(STANDBY)], home.join(DISCARDED));
+    // A full disk has no room for the bin.
+    let remove = || Ok(discard(&files, &bin).or_else(|_| fs::remove_dir_all(&files[0]))?);
+    if files[0].exists()
+        && let Err(error) = inside(home, remove)
+    {
+        eprintln!("warning: cannot remove {}: {error:#}", files[0].display());
+    }
 }
 
 pub(super) fn discard_abandoned(home: &Path) {

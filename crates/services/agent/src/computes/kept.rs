@@ -10,7 +10,7 @@ use std::ffi::OsString;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::time::{Instant, SystemTime};
 use std::{fs, io};
 
@@ -65,6 +65,10 @@ pub(crate) struct KeptFiles {
     needs_sync: AtomicBool,
     /// Held to rename a set.
     sets: Mutex<BTreeMap<Timeline, Set>>,
+    /// The size of each standby's files. They have precedence over the sets.
+    standbys: Mutex<BTreeMap<Timeline, u64>>,
+    /// For both, at the last eviction.
+    budget: AtomicU64,
     bytes: Gauge,
     branches: Gauge,
     evicted_bytes: Counter,
@@ -136,6 +140,22 @@ impl KeptFiles {
         }
     }
 
+    /// Records the size of a standby's files, and returns the most that they may take.
+    pub fn standby_budget(&self, timeline: Timeline, bytes: u64) -> u64 {
+        self.needs_sync.store(true, SeqCst);
+        let mut standbys = lock(&self.standbys);
+        standbys.insert(timeline, bytes);
+        policy::standby_share(
+            self.budget.load(SeqCst),
+            standbys.len(),
+            standbys.values().sum::<u64>() - bytes,
+        )
+    }
+
+    pub fn forget_standby(&self, timeline: Timeline) {
+        lock(&self.standbys).remove(&timeline);
+    }
+
     pub fn timelines(&self) -> Vec<Timeline> {
         lock(&self.sets).keys().copied().take(policy::MAX_SETS).collect()
     }
@@ -190,7 +210,7 @@ impl KeptFiles {
         }
     }
 
-    fn discard_one(&self, timeline: Timeline, reason: &str) {
+    pub(super) fn discard_one(&self, timeline: Timeline, reason: &str) {
         self.discard_if(|other, _| (other == timeline).then_some(reason));
     }
 
@@ -242,9 +262,19 @@ impl KeptFiles {
             set.bytes = Some(self.shrink(*timeline, set, u64::MAX));
         }
         let mut total: u64 = sets.iter().filter_map(|(_, set)| set.bytes).sum();
-        let free = rustix::fs::statvfs(&self.directory)
+        let warmed: u64 = lock(&self.standbys).values().sum();
+        let free = self
+            .directory
+            .ancestors()
+            .find_map(|path| rustix::fs::statvfs(path).ok())
             .map_or(0, |disk| disk.f_bavail.saturating_mul(disk.f_frsize));
-        let budget = policy::budget(*lock(&self.configured), free.saturating_add(total), largest_cache);
+        let budget = policy::budget(
+            *lock(&self.configured),
+            free.saturating_add(total + warmed),
+            largest_cache,
+        );
+        self.budget.store(budget, SeqCst);
+        let budget = budget.saturating_sub(warmed);
         for (index, (timeline, set)) in sets.iter().enumerate() {
             let bytes = set.bytes.unwrap_or(0);
             let allowed = match sets.len() - index > policy::MAX_SETS {

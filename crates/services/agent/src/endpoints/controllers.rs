@@ -7,7 +7,7 @@ use lakebed_control_client::controller::Client;
 use lakebed_control_client::controllers;
 use lakebed_control_client::policies::Policies;
 use lakebed_proto::v1;
-use tonic::{Response, Status};
+use tonic::{Extensions, Request, Response, Status};
 
 use super::feeds::promotion::FirstStarts;
 use super::policies::Claimed;
@@ -31,6 +31,23 @@ impl Controllers {
         self.0.call(TIMEOUT, request).await
     }
 
+    /// Sends a heartbeat. A silent controller must not make this agent seem silent.
+    pub async fn register(
+        &self,
+        request: Request<v1::RegisterAgentRequest>,
+    ) -> Result<v1::RegisterAgentResponse, Status> {
+        let (metadata, _, message) = request.into_parts();
+        let register = |mut client: Client| {
+            let request = Request::from_parts(metadata.clone(), Extensions::default(), message.clone());
+            async move { client.register_agent(request).await }
+        };
+        match message.stopping {
+            // Only the first response lists the released endpoints.
+            true => self.0.call(TIMEOUT, register).await,
+            false => self.0.call_hedged(TIMEOUT, register).await,
+        }
+    }
+
     pub async fn claim(&self, name: &str, agent: &str, running: bool) -> Result<v1::EndpointInfo, Status> {
         let request = v1::ClaimEndpointRequest {
             name: name.to_owned(),
@@ -40,9 +57,17 @@ impl Controllers {
         // The controller queries the safekeepers, and either may be overloaded. Each attempt selects a controller again.
         let mut limit = TIMEOUT;
         let (metadata, endpoint, _) = loop {
-            let (began, request) = (Instant::now(), request.clone());
-            let claim = async |mut client: Client| client.claim_endpoint(request).await.map(Response::new);
-            match self.0.call(limit, claim).await {
+            let began = Instant::now();
+            let claim = |mut client: Client| {
+                let request = request.clone();
+                async move { client.claim_endpoint(request).await.map(Response::new) }
+            };
+            let result = match running || limit > TIMEOUT {
+                // It may assign the endpoint, and two assignments would conflict. A slow leader needs no further load.
+                true => self.0.call(limit, claim).await,
+                false => self.0.call_hedged(limit, claim).await,
+            };
+            match result {
                 Err(_) if began.elapsed() >= limit && limit < LONGEST_CLAIM => limit *= 3,
                 result => break result?.into_parts(),
             }
@@ -79,7 +104,10 @@ impl Controllers {
         let request = v1::EndpointRef {
             name: name.to_owned(),
         };
-        self.call(async |mut client| client.resolve_endpoint(request).await)
-            .await
+        let resolve = |mut client: Client| {
+            let request = request.clone();
+            async move { client.resolve_endpoint(request).await }
+        };
+        self.0.call_hedged(TIMEOUT, resolve).await
     }
 }

@@ -26,7 +26,16 @@ fn parent(common: &Common) -> PathBuf {
 
 /// The credentials of an endpoint's compute; none if computes do not use TLS.
 pub(crate) fn directory(common: &Common, endpoint: &str) -> Option<PathBuf> {
-    Security::for_connecting().map(|_| parent(common).join(endpoint))
+    Security::for_connecting().map(|_| path(common, endpoint))
+}
+
+/// In place of an endpoint's name, this selects the read-only credentials of its standby.
+pub(crate) fn of_standby(endpoint: &str) -> String {
+    format!("{endpoint}/standby")
+}
+
+fn path(common: &Common, endpoint: &str) -> PathBuf {
+    parent(common).join(endpoint.replace('/', "+"))
 }
 
 impl Agent {
@@ -65,13 +74,17 @@ impl Agent {
             return std::future::pending().await;
         };
         loop {
+            // A standby writes its first token itself.
+            let mut standbys = self.standbys.holders();
+            standbys.retain(|name| path(&self.computes.common, name).join(TOKEN_FILE).exists());
             for name in self
                 .slots()
                 .into_iter()
                 .filter(|(_, slot)| slot.run().is_some())
                 .map(|(name, _)| name)
+                .chain(standbys)
             {
-                let directory = parent(&self.computes.common).join(&name);
+                let directory = path(&self.computes.common, &name);
                 if let Err(error) = copy_ca(security, &directory) {
                     tracing::warn!(endpoint = name, %error, "cannot give the compute the current CAs");
                 }
@@ -96,6 +109,14 @@ impl Agent {
         };
         for entry in entries {
             let entry = entry?;
+            if self
+                .standbys
+                .holders()
+                .iter()
+                .any(|name| path(&self.computes.common, name) == entry.path())
+            {
+                continue;
+            }
             let slot = self.slot(&entry.file_name().to_string_lossy());
             // The lock is held from before a token is written until its compute runs, and while it stops.
             if let Ok(_changing) = slot.changing.try_lock()

@@ -50,9 +50,7 @@ impl Agent {
         };
         let mut request = heartbeat.encode();
         cgroup::capacity().write_capacity(request.metadata_mut());
-        self.controllers
-            .call(async |mut client| client.register_agent(request).await)
-            .await
+        self.controllers.register(request).await
     }
 
     pub(super) async fn say_goodbye(&self, running: Heartbeat) {

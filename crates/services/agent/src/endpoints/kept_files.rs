@@ -36,7 +36,7 @@ pub(super) async fn maintain(agent: &Agent) {
     };
     let reviews = async {
         loop {
-            let is_needed = review(agent, false).await;
+            let is_needed = review(agent, false).await || !agent.standbys.holders().is_empty();
             let runs = agent
                 .slots()
                 .into_iter()

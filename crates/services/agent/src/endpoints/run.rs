@@ -135,6 +135,7 @@ impl Run {
             }
         });
         run.spawn(lake::limit_slots(run.clone()));
+        run.spawn(super::standbys::save_lists(run.clone()));
         Ok(run)
     }
 

@@ -8,6 +8,7 @@ use lakebed_proto::access::protect;
 use lakebed_proto::metadata::LAST_CRASH;
 use lakebed_proto::round::HANDOVER_HEADER;
 use lakebed_proto::v1::agent_server::AgentServer;
+use lakebed_proto::v1::branch_logins_server::BranchLoginsServer;
 use lakebed_proto::v1::compute_limits_server::ComputeLimitsServer;
 use lakebed_proto::v1::compute_logs_server::ComputeLogsServer;
 use lakebed_proto::v1::compute_platforms_server::ComputePlatformsServer;
@@ -22,6 +23,7 @@ use lakebed_proto::v1::pool_logins_server::PoolLoginsServer;
 use lakebed_proto::v1::pool_slots_server::PoolSlotsServer;
 use lakebed_proto::v1::reader_probes_server::ReaderProbesServer;
 use lakebed_proto::v1::setting_checks_server::SettingChecksServer;
+use lakebed_proto::v1::standbys_server::StandbysServer;
 use lakebed_proto::v1::supervisor_server::SupervisorServer;
 use lakebed_proto::v1::upgrade_steps_server::UpgradeStepsServer;
 use lakebed_proto::v1::verifier::Source;
@@ -63,6 +65,7 @@ impl Agent {
         );
         let connections = door.admit(listener, move |socket| tunnel::serve(agent.clone(), socket));
         let mut routes = Routes::new(AgentServer::new(Service(self.clone())))
+            .add_service(BranchLoginsServer::new(Service(self.clone())))
             .add_service(ComputeLogsServer::new(Service(self.clone())))
             .add_service(ComputeLimitsServer::new(Service(self.clone())))
             .add_service(ComputePlatformsServer::new(Service(self.clone())))
@@ -76,6 +79,7 @@ impl Agent {
             .add_service(FeedStepsServer::new(super::feeds::Steps(self.clone())))
             .add_service(FeedTasksServer::new(super::feeds::Steps(self.clone())))
             .add_service(SettingChecksServer::new(Service(self.clone())))
+            .add_service(StandbysServer::new(Service(self.clone())))
             .add_service(UpgradeStepsServer::new(Upgrades::new(self.clone(), by_hand)))
             .add_service(EndpointPasswordsServer::new(Service(self.clone())));
         routes = lakebed_control_client::meter::add_service(routes);
@@ -96,6 +100,7 @@ impl Agent {
             () = super::feeds::supervise(&self) => Ok(()),
             () = super::kept_files::maintain(&self) => Ok(()),
             () = self.renew_credentials() => Ok(()),
+            () = self.standbys.expire(|| self.trouble().is_none()) => Ok(()),
         }
     }
 

@@ -84,12 +84,13 @@ async fn rpcs_keep_their_rules() {
         include_str!("../../../../../proto/accounting.proto"),
         include_str!("../../../../../proto/deletion.proto"),
         include_str!("../../../../../proto/kept_files.proto"),
+        include_str!("../../../../../proto/branch_tokens.proto"),
     ];
     for line in schemas.into_iter().flat_map(str::lines) {
         match line.trim().split([' ', '(']).collect::<Vec<_>>()[..] {
             ["service", name, ..] => service = name,
             _ if service == "ComputeLimits" => {}
-            ["rpc", "ProbeReader", ..] => {}
+            ["rpc", "ProbeReader" | "PrepareLogin", ..] => {}
             // Agents serve the steps of an upgrade, and pageservers the trims.
             ["rpc", method, ..]
                 if ![

@@ -35,7 +35,9 @@ pub(crate) async fn run(
         ttl_seconds: TIMEOUT.as_secs(),
         ..Default::default()
     };
-    let lsn = Lsn(branches::create_branch(controller, request).await?.start_lsn);
+    let lsn = Lsn(branches::create_branch(controller, None, request)
+        .await?
+        .start_lsn);
     let child = Views::of(controller).branch_ref(&tenant, &name).await?;
     let primary = primary_of(&controller.raft.state(), child.tenant, child.timeline);
     let (endpoint, _) = primary.ok_or_else(|| Status::aborted("the branch of the rehearsal was deleted"))?;

@@ -14,6 +14,7 @@ use super::problem::Problem;
 use super::values::{self, NewName, Page};
 use super::{Answer, Api, guard, json_of};
 use crate::rfc3339;
+use crate::wire::fields;
 
 const DEFAULT_TTL_SECONDS: u64 = 30 * 86_400;
 
@@ -112,16 +113,29 @@ async fn list_tokens(State(api): State<Api>) -> Answer<Page<Token>> {
 struct NewToken {
     /// Its holder, for the audit log.
     name: NewName,
-    /// `admin`, `tenant-admin`, `viewer`, `compute` or `replica`.
+    /// `admin`, `tenant-admin`, `viewer`, `branches`, `compute` or `replica`.
     #[schema(example = "viewer")]
     role: String,
-    /// Needed by `tenant-admin`, `compute` and `replica`; optional for `viewer`.
+    /// Needed by `tenant-admin`, `branches`, `compute` and `replica`; optional for `viewer`.
     tenant: Option<NewName>,
-    /// Needed by `compute` and `replica`.
+    /// Needed by `compute` and `replica`, and by `branches` as the parent.
     branch: Option<NewName>,
     /// Default: 30 days.
     #[schema(minimum = 1, maximum = 31622400)]
     ttl_seconds: Option<u64>,
+    /// For `branches`: its Postgres role. Default: that of an earlier token of this name, or the parent's admin role.
+    login: Option<String>,
+    /// For `branches`: the default and longest TTL of its branches. Initially 30 days.
+    #[schema(minimum = 600, maximum = 31622400)]
+    branch_ttl_seconds: Option<u64>,
+    /// For `branches`: a limit on their number. Null removes that of an earlier token of this name.
+    #[schema(value_type = Option<u64>, minimum = 1)]
+    #[serde(default, deserialize_with = "fields::present")]
+    branches: Option<Option<u64>>,
+    /// The same for their running endpoints.
+    #[schema(value_type = Option<u64>, minimum = 1)]
+    #[serde(default, deserialize_with = "fields::present")]
+    computes: Option<Option<u64>>,
 }
 
 /// A new token.
@@ -146,7 +160,12 @@ async fn create_token(
         branch: NewName::or_default(new.branch),
         ttl_seconds: new.ttl_seconds.unwrap_or(DEFAULT_TTL_SECONDS),
     };
-    let created = api.client().await?.create_token(request).await?.into_inner();
+    let (mut terms, limit) = (v1::CreateBranchTokenRequest::default(), |value| v1::NewLimit {
+        value,
+    });
+    (terms.login, terms.branch_ttl_seconds) = (new.login, new.branch_ttl_seconds);
+    (terms.branches, terms.computes) = (new.branches.map(limit), new.computes.map(limit));
+    let created = lakebed_control_client::tokens::create(api.channel().await?, request, terms).await?;
     Ok((
         StatusCode::CREATED,
         Json(CreatedToken {

@@ -26,7 +26,7 @@ super::rules::routes! {
     list_branches: ListBranches,
     create_branch: CreateBranch,
     get_branch: ResolveBranch,
-    update_branch: ProtectBranch,
+    update_branch: UpdateBranch,
     delete_branch: DeleteBranch,
     undelete_branch: UndeleteBranch,
     restore_branch: RestoreBranch,
@@ -77,7 +77,7 @@ pub struct Branch {
     expires: Option<String>,
     #[schema(format = DateTime)]
     restorable_until: Option<String>,
-    /// Warnings, such as that its parent is a follower that is not current. Only in the response to its creation.
+    /// Warnings, such as that its parent is a follower that is not current. Only in the response to its creation or undeletion.
     #[serde(skip_serializing_if = "Option::is_none")]
     notices: Option<Vec<String>>,
 }
@@ -187,11 +187,14 @@ async fn create_branch(
         request_id: values::request_id(&headers)?,
     };
     let created = api.client().await?.create_branch(request).await?;
-    let branch = Branch {
-        notices: Some(crate::notices::of(&created)).filter(|notices| !notices.is_empty()),
-        ..created.into_inner().into()
-    };
-    Ok((StatusCode::CREATED, Json(branch)))
+    Ok((StatusCode::CREATED, with_notices(created)))
+}
+
+fn with_notices(response: tonic::Response<v1::BranchInfo>) -> Json<Branch> {
+    Json(Branch {
+        notices: Some(crate::notices::of(&response)).filter(|notices| !notices.is_empty()),
+        ..response.into_inner().into()
+    })
 }
 
 /// Show a branch.
@@ -332,7 +335,7 @@ async fn undelete_branch(
         branch,
         name: NewName::or_default(body.and_then(|Json(body)| body.name)),
     };
-    json_of(api.client().await?.undelete_branch(request).await?)
+    Ok(with_notices(api.client().await?.undelete_branch(request).await?))
 }
 
 /// The target of a restore.

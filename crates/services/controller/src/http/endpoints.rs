@@ -8,6 +8,7 @@ use lakebed_control_client::endpoint::{
 };
 use lakebed_control_client::policies::{self, Policies};
 use lakebed_placement::endpoint::EndpointName;
+use lakebed_proto::v1::branch_tokens_client::BranchTokensClient;
 use lakebed_proto::v1::create_endpoint_request::At;
 use lakebed_proto::v1::{self, EndpointAction, EndpointState};
 use lakebed_types::Lsn;
@@ -32,6 +33,7 @@ super::rules::routes! {
     restart_endpoint: ControlEndpoint,
     hand_over_endpoint: HandOverEndpoint,
     set_role_password: ControlEndpoint,
+    get_branch_login: GetBranchLogin,
 }
 
 /// A name under which clients reach a branch through the gateways.
@@ -59,6 +61,8 @@ pub struct Endpoint {
     #[serde(flatten)]
     #[schema(inline)]
     policy: PolicyView,
+    /// Null unless that option is on.
+    standby: Option<Standby>,
     agent: Option<String>,
     /// `suspended`, `starting`, `running`, `failed`, or `unknown` if its agent does not respond.
     state: String,
@@ -79,6 +83,45 @@ pub struct Endpoint {
     lag_seconds: Option<f64>,
 }
 
+/// The agent that is ready to take over a primary.
+#[derive(Serialize, ToSchema)]
+struct Standby {
+    /// `unplaced`, `warming`, `warm` or `failed`.
+    state: String,
+    agent: Option<String>,
+    /// Why it is unplaced or has failed.
+    message: Option<String>,
+    cached_bytes: u64,
+    /// Committed WAL that it has not replayed.
+    lag_bytes: u64,
+}
+
+impl Standby {
+    fn new(status: v1::StandbyStatus) -> Standby {
+        Standby {
+            state: values::word(status.state().as_str_name()),
+            agent: values::text(status.agent),
+            message: values::text(status.message),
+            cached_bytes: status.cached_bytes,
+            lag_bytes: status.lag_bytes,
+        }
+    }
+
+    fn text(&self) -> String {
+        let place = self
+            .agent
+            .as_ref()
+            .map(|agent| format!(" on {agent}"))
+            .unwrap_or_default();
+        let cached = format!("{} cached", indicatif::HumanBytes(self.cached_bytes));
+        format!(
+            "{}{place}: {}",
+            self.state,
+            self.message.as_ref().unwrap_or(&cached)
+        )
+    }
+}
+
 impl Endpoint {
     /// The label and text of each option, for people. The text is empty if the option is not set.
     pub fn option_lines(&self) -> Vec<(&'static str, String)> {
@@ -86,6 +129,7 @@ impl Endpoint {
             .lines()
             .into_iter()
             .chain(self.policy.lines())
+            .chain(self.standby.iter().map(|it| ("standby", it.text())))
             .collect()
     }
 
@@ -108,6 +152,7 @@ impl Endpoint {
             read_only_connection: read_only(false),
             pooled_read_only_connection: read_only(true),
             reader_of: values::text(known.reader_of),
+            standby: known.standby.map(Standby::new),
             policy: PolicyView::new(known.policy.unwrap_or_default(), &options),
             connection: connection_string(&info, admin),
             pooled_connection: connection_string(
@@ -445,6 +490,44 @@ async fn set_role_password(
     Ok(Json(Password {
         role,
         password: generated,
+        connection,
+    }))
+}
+
+/// The login on a branch of a branch token.
+#[derive(Serialize, ToSchema)]
+struct BranchLogin {
+    role: String,
+    /// The same until the branch is reset.
+    password: String,
+    connection: Option<String>,
+}
+
+/// Get the login on a branch that a branch token has created.
+///
+/// This wakes the endpoint. After a creation or reset, it removes the parent's credentials.
+#[utoipa::path(post, path = "/v1/endpoints/{endpoint}/login", tag = "endpoints", params(EndpointPath),
+    responses((status = 200, description = "The login", body = BranchLogin)))]
+async fn get_branch_login(State(api): State<Api>, Path(path): Path<EndpointPath>) -> Answer<BranchLogin> {
+    let endpoint = api.endpoint(path.endpoint).await?;
+    let request = v1::EndpointRef {
+        name: endpoint.name.clone(),
+    };
+    let v1::BranchLogin { role, password, .. } = BranchTokensClient::new(api.channel().await?)
+        .get_branch_login(request)
+        .await?
+        .into_inner();
+    let connection = connection_string(
+        &endpoint,
+        Login {
+            role: &role,
+            password: Some(&password),
+            ..Login::admin(&endpoint)
+        },
+    );
+    Ok(Json(BranchLogin {
+        role,
+        password,
         connection,
     }))
 }

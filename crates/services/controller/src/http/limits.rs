@@ -44,6 +44,8 @@ pub struct TenantLimits {
     branches: Option<u64>,
     /// Running endpoints.
     computes: Option<u64>,
+    /// Of a new branch or endpoint whose parent has no such limit.
+    local_disk_bytes: Option<u64>,
     /// The 100 fullest.
     usage: Vec<LimitUsage>,
     /// The first 100 endpoints that count towards `computes`.
@@ -64,6 +66,7 @@ impl From<v1::LimitsOfTenant> for TenantLimits {
             database_bytes: limit(info.database_bytes),
             branches: limit(info.branches),
             computes: limit(info.computes),
+            local_disk_bytes: limit(info.local_disk_bytes),
             usage: info.uses.into_iter().map(usage).collect(),
             running: info.running,
         }
@@ -96,6 +99,10 @@ struct LimitChanges {
     #[schema(value_type = Option<u64>, minimum = 1)]
     #[serde(default, deserialize_with = "fields::present")]
     computes: Option<Option<u64>>,
+    /// Of a new branch or endpoint whose parent has no such limit.
+    #[schema(value_type = Option<u64>, minimum = 134217728)]
+    #[serde(default, deserialize_with = "fields::present")]
+    local_disk_bytes: Option<Option<u64>>,
 }
 
 /// Change a tenant's limits. Nothing that exceeds them is stopped or deleted.
@@ -109,9 +116,11 @@ async fn update_limits(
     request.tenant = path.name()?;
     request.database_bytes = changes.database_bytes.map(limit);
     request.branches = changes.branches.map(limit);
+    request.local_disk_bytes = changes.local_disk_bytes.map(limit);
     request.computes = changes.computes.map(limit);
-    let limits = TenantLimitsClient::new(api.channel().await?)
-        .set_limits(request)
-        .await?;
-    Ok(Json(limits.into_inner().into()))
+    Ok(Json(
+        lakebed_control_client::policies::set_limits(api.channel().await?, request)
+            .await?
+            .into(),
+    ))
 }

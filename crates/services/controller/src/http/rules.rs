@@ -14,6 +14,7 @@ use utoipa_axum::router::UtoipaMethodRouter;
 use super::{Api, operations};
 use crate::access::target;
 use crate::audit::Entry;
+use crate::service::owners::Owner;
 
 /// Defines a module's `routes()` from pairs of a handler and an [`Rpc`].
 macro_rules! routes {
@@ -33,9 +34,9 @@ pub(super) struct Route {
     pub rpc: Rpc,
 }
 
-/// The roles of each `METHOD PATH`.
+/// The roles and the operation of each `METHOD PATH`.
 #[derive(Default)]
-pub(super) struct Rules(BTreeMap<String, Vec<Role>>);
+pub(super) struct Rules(BTreeMap<String, (Vec<Role>, Rpc)>);
 
 impl Rules {
     pub fn add(&mut self, route: &Route) {
@@ -52,7 +53,7 @@ impl Rules {
                 if operation.is_some() {
                     let mut roles = route.rpc.rule().roles.to_vec();
                     roles.retain(|role| eligible.contains(role));
-                    self.0.insert(format!("{method} {path}"), roles);
+                    self.0.insert(format!("{method} {path}"), (roles, route.rpc));
                 }
             }
         }
@@ -99,7 +100,11 @@ pub(super) async fn authorize(
         route.strip_prefix("/v1").unwrap_or_default(),
     );
     // Only controllers pass without a rule, to hear that the path or method does not exist.
-    let roles = rules.0.get(&action).map(Vec::as_slice).unwrap_or_default();
+    let (roles, rpc) = rules
+        .0
+        .get(&action)
+        .map(|(roles, rpc)| (&roles[..], *rpc))
+        .unzip();
     let authorization = parts
         .headers
         .get(header::AUTHORIZATION)
@@ -122,9 +127,12 @@ pub(super) async fn authorize(
         Target::Named(None, _) => Target::Visible,
         known => known,
     };
-    let allowed = origin
-        .map_err(Status::permission_denied)
-        .and_then(|()| caller.require(&action, roles, target));
+    let allowed = origin.map_err(Status::permission_denied).and_then(|()| {
+        match Owner::may_try(controller, &caller.principal, rpc, target) {
+            true => Ok(()),
+            false => caller.require(&action, roles.unwrap_or_default(), target),
+        }
+    });
     if let Err(status) = &allowed {
         let details = if route.starts_with("/tokens") {
             ""
@@ -146,7 +154,7 @@ mod tests {
         for (path, methods) in crate::http::openapi()["paths"].as_object().unwrap() {
             for method in methods.as_object().unwrap().keys() {
                 let method = method.to_uppercase();
-                let roles = &rules.0[&format!("{method} {path}")];
+                let (roles, _) = &rules.0[&format!("{method} {path}")];
                 lines.push(format!("{path} {method} {roles:?}"));
             }
         }

@@ -115,16 +115,16 @@ pub(crate) async fn finish_import(controller: &Controller, tenant: TenantId, fin
     log.propose(finish).await.map(drop)
 }
 
-/// Keeps a deleted branch from becoming active by the name under which it is undeleted.
+/// Keeps a deleted branch from becoming active by the name under which it is undeleted. Returns whether a new name leaves it isolated.
 pub(crate) async fn before_undeletion(
     views: Views<'_>,
     tenant: TenantId,
     timeline: TimelineId,
     name: &Name,
-) -> Result<()> {
+) -> Result<bool> {
     let deleted = views.timeline_info(tenant, timeline).await?;
     if deleted.name == name.as_str() || deleted.state() != BranchState::Active {
-        return Ok(());
+        return Ok(false);
     }
     let stored = views
         .stored_configuration(&tenant.to_string(), &timeline.to_string())
@@ -132,5 +132,5 @@ pub(crate) async fn before_undeletion(
     if stored.is_isolated() && is_active(name.as_str(), &stored.configuration) {
         stored.change(&[], &[], Some(true)).await?;
     }
-    Ok(())
+    Ok(stored.is_isolated() || !is_active(name.as_str(), &stored.configuration))
 }

@@ -7,6 +7,7 @@ use lakebed_placement::records::names::BranchUpdate;
 use lakebed_proto::v1;
 use tonic::Status;
 
+use super::owners::Owner;
 use super::restore::branch_in_turn;
 use super::{Answer, Log, Views};
 use crate::controller::Controller;
@@ -14,6 +15,7 @@ use crate::{notices, operations, wire};
 
 pub async fn update_branch(
     controller: &Controller,
+    owner: Option<Owner>,
     (mut request, request_id): (v1::UpdateBranchRequest, Option<RequestId>),
 ) -> Answer<v1::BranchInfo> {
     if request.ttl_seconds.is_some_and(|ttl| ttl.value == Some(0)) {
@@ -35,8 +37,16 @@ pub async fn update_branch(
         .transpose()?;
     update.ttl_seconds = request.ttl_seconds.map(|ttl| ttl.value.unwrap_or(0));
     update.protected = request.protected;
+    if let Some(owner) = &owner {
+        owner.require(
+            update.name.is_none() && update.protected.is_none(),
+            "can change only a branch's TTL",
+        )?;
+        owner.check_ttl(request.ttl_seconds.and_then(|ttl| ttl.value))?;
+    }
     if update.name.is_none() {
         let branch = views.branch_ref(&tenant, &request.branch).await?;
+        owner.map_or(Ok(()), |it| it.check_extension(controller, branch.timeline))?;
         if update != BranchUpdate::default() {
             log.commit_record(RecordChange::UpdateBranch(branch.clone(), update))
                 .await?;

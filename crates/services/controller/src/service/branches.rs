@@ -1,6 +1,7 @@
 //! Creating and detaching a branch, resolving its name, and changing its settings.
 
 use lakebed_controller_core::operations::repeated;
+use lakebed_placement::Name;
 use lakebed_placement::records::BranchRef;
 use lakebed_placement::records::succession::NewBranch;
 use lakebed_placement::replicated::TableChange;
@@ -10,6 +11,7 @@ use lakebed_proto::v1::create_branch_request::At as WireAt;
 use lakebed_types::{Lsn, TenantId, TimelineId};
 use tonic::Status;
 
+use super::owners::Owner;
 use super::setting_checks::check_branch_settings;
 use super::start_checks::check_new_branch;
 use super::{BranchPoints, Log, Result, Views, random_id};
@@ -112,6 +114,7 @@ async fn change_configuration(
 
 pub async fn create_branch(
     controller: &Controller,
+    owner: Option<Name>,
     request: v1::CreateBranchRequest,
 ) -> Result<v1::BranchInfo> {
     let (log, views, points) = (
@@ -195,7 +198,9 @@ pub async fn create_branch(
         turn = Some(controller.beginning_operation.read().await);
         controller.operations(|view| repeated(view, id, tag).map(drop))?;
     }
-    propose_creation(controller, command, source, point.parent).await?;
+    let mut new = NewBranch::new(command, source);
+    new.owner = owner;
+    propose_creation(controller, new, point.parent).await?;
     drop(turn);
     // A concurrent repetition may have come first.
     let first = earlier(log, &id.to_string(), tag.as_ref()).await?;
@@ -224,18 +229,12 @@ pub async fn earlier(
 }
 
 /// Uses the oldest format that records the new branch's source.
-async fn propose_creation(
-    controller: &Controller,
-    create: Command,
-    source: BranchRef,
-    parent: TimelineId,
-) -> Result<()> {
-    let (log, tenant) = (Log::of(controller), source.tenant);
+async fn propose_creation(controller: &Controller, new: NewBranch, parent: TimelineId) -> Result<()> {
+    let (log, tenant, source) = (Log::of(controller), new.source.tenant, &new.source);
+    if new.owner.is_some() || source.timeline != parent && log.begin_tables_if_possible().await? {
+        return log.propose_table(TableChange::Branch(new.into())).await.map(drop);
+    }
     if source.timeline != parent {
-        if log.begin_tables_if_possible().await? {
-            let change = TableChange::Branch(Box::new(NewBranch::new(create, source)));
-            return log.propose_table(change).await.map(drop);
-        }
         let [wanted, inherited] = [source.timeline, parent].map(|id| log.state().access_rules(tenant, id));
         if wanted != inherited {
             return Err(Status::failed_precondition(format!(
@@ -246,7 +245,7 @@ async fn propose_creation(
     } else if !log.state().is_main(tenant, parent) {
         log.begin_records_if_possible().await?;
     }
-    log.propose(create).await.map(drop)
+    log.propose(new.create).await.map(drop)
 }
 
 pub async fn resolve_branch(
@@ -302,13 +301,17 @@ pub fn expires(ttl_seconds: u64) -> Option<i64> {
 /// As [`create_branch`], with a warning if it is made from the head of a follower that is not current.
 pub async fn create_and_warn(
     controller: &Controller,
-    request: v1::CreateBranchRequest,
+    owner: Option<Owner>,
+    mut request: v1::CreateBranchRequest,
 ) -> super::Answer<v1::BranchInfo> {
+    if let Some(owner) = &owner {
+        owner.complete(controller, &mut request)?;
+    }
     let (from, is_at_head) = (
         wire::branch_name(&request.from),
         matches!(request.at, None | Some(WireAt::AtHead(_))),
     );
-    let created = create_branch(controller, request).await?;
+    let created = create_branch(controller, owner.map(|it| it.name), request).await?;
     let source = || {
         let state = controller.raft.state();
         state

@@ -1,6 +1,7 @@
 //! Deleting tenants and branches, undoing that, and refusing it.
 
 use lakebed_placement::ancestry::AncestryChange;
+use lakebed_placement::replicated::Recall;
 use lakebed_placement::replicated::TableChange;
 use lakebed_placement::{Change, Command, Name, Rejection, State, TenantState};
 use lakebed_proto::v1;
@@ -174,7 +175,7 @@ pub async fn undelete_branch(
     log: Log<'_>,
     views: Views<'_>,
     request: v1::UndeleteBranchRequest,
-) -> Result<v1::BranchInfo> {
+) -> super::Answer<v1::BranchInfo> {
     let found = log.look(|state| {
         let (id, tenant) = wire::tenant(state, &request.tenant)?;
         let wanted = tenant.find_deleted_branch(&request.branch);
@@ -185,16 +186,24 @@ pub async fn undelete_branch(
         Ok((id, timeline, name_or(&request.name, &deleted.name)?))
     });
     let (tenant, timeline, name) = found.await?;
-    crate::operations::isolation::before_undeletion(views, tenant, timeline, &name).await?;
-    log.commit(Change::UndeleteBranch {
-        tenant,
-        timeline,
-        name,
-    })
-    .await
-    .map_err(with_rename_hint)?;
+    let is_isolated = crate::operations::isolation::before_undeletion(views, tenant, timeline, &name).await?;
+    let result = log
+        .commit(Change::UndeleteBranch {
+            tenant,
+            timeline,
+            name: name.clone(),
+        })
+        .await;
+    log.past_limit(tenant, result, Recall::Undelete(tenant, timeline, name))
+        .await
+        .map_err(with_rename_hint)?;
     tracing::info!(%tenant, %timeline, "branch undeleted");
-    views.timeline_info(tenant, timeline).await
+    let info = views.timeline_info(tenant, timeline).await?;
+    let notice = format!(
+        "under its new name the branch is isolated; `lakebed branch activate {}/{}` turns on subscriptions, synchronous standbys and job schedulers",
+        info.tenant_name, info.name
+    );
+    Ok(crate::notices::respond(info, is_isolated.then_some(notice)))
 }
 
 pub async fn protect_branch(

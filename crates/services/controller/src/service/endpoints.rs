@@ -16,6 +16,7 @@ use lakebed_auth::Principal;
 use lakebed_controller_core::endpoints::resize;
 use lakebed_controller_core::hidden_settings::LookBackMark;
 use lakebed_controller_core::inheritance;
+use lakebed_placement::Change;
 use lakebed_placement::endpoint::{EndpointChange, Mode};
 use lakebed_placement::policies::{Policy, PolicyChange};
 use lakebed_placement::records::BranchRef;
@@ -28,6 +29,7 @@ use lakebed_proto::v1::control_request::Action;
 use lakebed_proto::v1::create_endpoint_request::At as WireAt;
 use lakebed_proto::v1::{self, EndpointAction, EndpointState};
 use lakebed_types::Lsn;
+use lakebed_types::TenantId;
 use tonic::{Code, Status};
 
 use super::agent_calls::has_agent;
@@ -55,7 +57,6 @@ pub async fn create_with_policy(
     request: v1::CreateEndpointRequest,
     policy: v1::EndpointPolicyChange,
 ) -> Result<v1::EndpointInfo> {
-    let policy = endpoints::policy::changed(Policy::default(), policy)?;
     let log = Log::of(controller);
     let name = (!request.name.is_empty())
         .then(|| endpoints::name(&request.name))
@@ -83,7 +84,13 @@ pub async fn create_with_policy(
         }
     });
     let (lineage, tenant, mut timeline, inherited) = found.await?;
-    let options = endpoints::changed(inherited.clone(), request.options.clone().unwrap_or_default())?;
+    let mut initial = Policy::default();
+    initial.local_disk_bytes = crate::followers::decide(controller, |_, state, tables| {
+        inheritance::local_disk(state, tables, tenant, timeline)
+    });
+    let policy = endpoints::policy::changed(initial, policy)?;
+    let change = policies::with_standby(controller, timeline, policy, request.options.clone())?;
+    let options = endpoints::changed(inherited.clone(), change)?;
     check_endpoint_settings(controller, (tenant, timeline), &inherited.settings, &options).await?;
     let mode = match (v1::EndpointMode::try_from(request.mode), request.at) {
         (Ok(v1::EndpointMode::Unspecified | v1::EndpointMode::Primary), None) => Mode::Primary,
@@ -128,7 +135,7 @@ pub async fn create_with_policy(
         mode,
         options,
     };
-    commit(log, change, (id, Policy::default()), policy).await?;
+    commit(log, tenant, change, (id, Policy::default()), policy).await?;
     let created = log.look(|state| {
         let found = state
             .endpoints()
@@ -142,14 +149,24 @@ pub async fn create_with_policy(
 }
 
 /// Only a change of the policy needs tables. `before` is the endpoint's ID and present policy.
-async fn commit(log: Log<'_>, change: EndpointChange, before: (u64, Policy), policy: Policy) -> Result<()> {
+async fn commit(
+    log: Log<'_>,
+    tenant: TenantId,
+    change: EndpointChange,
+    before: (u64, Policy),
+    policy: Policy,
+) -> Result<()> {
     if policy == before.1 {
-        return log.commit(change).await.map(drop);
+        log.commit(change).await?;
+    } else {
+        let change = PolicyChange::new(change, Some(before), policy);
+        log.commit_table(TableChange::Policy(change.into())).await?;
     }
-    let change = PolicyChange::new(change, Some(before), policy);
-    log.commit_table(TableChange::Policy(change.into()))
-        .await
-        .map(drop)
+    if policy.standby && !before.1.standby {
+        log.commit(Change::SetSecondaries { tenant, wanted: true })
+            .await?;
+    }
+    Ok(())
 }
 
 /// With the agent's current status, which may be newer than its last heartbeat.
@@ -234,17 +251,20 @@ pub async fn update_with_policy(
     let log = Log::of(controller);
     let found = log.look(|state| {
         let found = controller.find_endpoint(state, &request.name)?;
-        let options = endpoints::changed(found.endpoint.options(), request.change.unwrap_or_default())?;
+        let present = controller.raft.tables().policies().of(found);
+        let policy = endpoints::policy::changed(present, request.policy.unwrap_or_default())?;
+        let change = policies::with_standby(controller, found.timeline.0, policy, request.change)?;
+        let options = endpoints::changed(found.endpoint.options(), change)?;
         policies::check_reader(controller, found, Some(&options))?;
         Ok((
             found.name.clone(),
             (found.tenant.0, found.timeline.0),
             (found.endpoint.options(), options),
-            (found.endpoint.id, controller.raft.tables().policies().of(found)),
+            (found.endpoint.id, present),
+            policy,
         ))
     });
-    let (name, branch, (before, options), present) = found.await?;
-    let policy = endpoints::policy::changed(present.1, request.policy.unwrap_or_default())?;
+    let (name, branch, (before, options), present, policy) = found.await?;
     check_endpoint_settings(controller, branch, &before.settings, &options).await?;
     let minimum = Resources::minimum(|name| options.settings.get(name));
     await_reservations(controller, minimum).await;
@@ -255,7 +275,7 @@ pub async fn update_with_policy(
         before: Box::new(before),
         options: Box::new(options),
     };
-    commit(log, change, present, policy).await?;
+    commit(log, branch.0, change, present, policy).await?;
     get_endpoint(Views::of(controller), AgentCalls::of(controller), &request.name).await
 }
 

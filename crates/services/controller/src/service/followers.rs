@@ -225,11 +225,8 @@ pub async fn create(
     }
     Log::of(controller).require_tables().await?;
     let members = controller.changing_members.lock().await;
-    let old = Log::of(controller).controllers_before(SCOPE_FORMAT).join(", ");
-    if options.scope.is_some() && !old.is_empty() {
-        return Err(Status::failed_precondition(format!(
-            "not known to support these options: {old}; upgrade, start or remove each, and try again"
-        )));
+    if options.scope.is_some() {
+        Log::of(controller).require(SCOPE_FORMAT)?;
     }
     tracing::info!(tenant = %name, source = source.url, "creating a follower");
     let row = Follower::new(id, name, branch, source, options);

@@ -12,6 +12,7 @@ use tokio::sync::Mutex;
 use tonic::service::Routes;
 use tonic::{Request, Response};
 
+use super::owners::{self, Owner};
 use super::replacements::KeepFor;
 use super::*;
 use crate::access::caller;
@@ -39,6 +40,12 @@ struct Context<'a> {
     config: &'a ControllerConfig,
     signing: &'a Signing,
     changing_settings: &'a Mutex<()>,
+}
+
+impl Context<'_> {
+    fn owner(&self) -> Result<Option<Owner>> {
+        Owner::unless_manager(self.controller, &self.caller.principal)
+    }
 }
 
 impl Service {
@@ -82,17 +89,17 @@ macro_rules! handle {
     (begin_branch_import, $c:tt, $r:tt) => { branch_import::begin_branch_import($c.log, $c.views, $c.points, $r).await? };
     (finish_branch_import, $c:tt, $r:tt) => { branch_import::finish_branch_import($c.log, $c.views, $r).await? };
     (switch_branch, $c:tt, $r:tt) => { branch_import::switch_branch($c.controller, $r, KeepFor::default()).await? };
-    (update_branch, $c:tt, $r:tt) => { branch_update::update_branch($c.controller, $r).await? };
+    (update_branch, $c:tt, $r:tt) => { branch_update::update_branch($c.controller, $c.owner()?, $r).await? };
     (change_settings, $c:tt, $r:tt) => { branches::change_settings($c.controller, $r).await? };
-    (create_branch, $c:tt, $r:tt) => { branches::create_and_warn($c.controller, $r).await? };
+    (create_branch, $c:tt, $r:tt) => { branches::create_and_warn($c.controller, $c.owner()?, $r).await? };
     (detach_branch, $c:tt, $r:tt) => { branches::detach_branch($c.log, $r).await? };
     (resolve_branch, $c:tt, $r:tt) => {
         uses::resolve_branch($c.controller, $r.3, $r.1).await
             .and_then(|branch| agents::confirm_start($c.controller, branch, $r.0, $r.2))
             .map(|branch| crate::ancestry::respond(&$c.log.state(), branch))?
     };
-    (delete_branch, $c:tt, $r:tt) => { deletion::delete($c.log, $c.views, $c.calls, $c.config, $r, false).await? };
-    (delete_branch_keeping_children, $c:tt, $r:tt) => { deletion::delete($c.log, $c.views, $c.calls, $c.config, $r, true).await? };
+    (delete_branch, $c:tt, $r:tt) => { owners::delete_branch($c.controller, $c.owner()?, $r, false).await? };
+    (delete_branch_keeping_children, $c:tt, $r:tt) => { owners::delete_branch($c.controller, $c.owner()?, $r, true).await? };
     (report_parked_sessions, $c:tt, $r:tt) => { uses::report_parked_sessions($c.controller, $r).await? };
     (delete_tenant, $c:tt, $r:tt) => { deletion::delete_tenant($c.log, $c.views, $c.calls, $c.config, $r).await? };
     (protect_branch, $c:tt, $r:tt) => { deletion::protect_branch($c.log, $c.views, $r).await? };
@@ -174,7 +181,7 @@ macro_rules! handle {
     (list_operations, $c:tt, $r:tt) => { operations::list_operations($c.log, &$c.caller.principal, $r).await? };
     (replace_branch, $c:tt, $r:tt) => { replacements::replace_branch($c.controller, $r).await? };
     (upgrade_and_switch, $c:tt, $r:tt) => { replacements::upgrade_and_switch($c.controller, $r).await? };
-    (reset_branch, $c:tt, $r:tt) => { restore::reset_branch($c.controller, $r, KeepFor::default()).await? };
+    (reset_branch, $c:tt, $r:tt) => { restore::reset_branch($c.controller, $c.owner()?, $r, KeepFor::default()).await? };
     (restore_branch, $c:tt, $r:tt) => { restore::restore_branch($c.controller, $r, KeepFor::default()).await? };
     (abort_safekeeper_change, $c:tt, $r:tt) => { safekeepers::abort_safekeeper_change($c.log, $c.nodes, $r).await? };
     (change_safekeepers, $c:tt, $r:tt) => { safekeepers::change_safekeepers($c.log, $c.views, $c.nodes, $r).await? };
@@ -202,6 +209,8 @@ macro_rules! handle {
     (set_retention, $c:tt, $r:tt) => { tenants::set_retention($c.log, $c.views, $c.changing_settings, $r).await? };
     (set_secondaries, $c:tt, $r:tt) => { tenants::set_secondaries($c.log, $c.views, $c.changing_settings, $r).await? };
     (update_tenant, $c:tt, $r:tt) => { tenants::update_tenant($c.controller, $c.changing_settings, $r).await? };
+    (create_branch_token, $c:tt, $r:tt) => { owners::create_token($c.controller, &$c.caller.principal, $r).await? };
+    (get_branch_login, $c:tt, $r:tt) => { owners::get_login($c.controller, $c.owner()?, $r.name).await? };
     (create_token, $c:tt, $r:tt) => { tokens::create_token($c.log, $c.signing, &$c.caller.principal, $r).await? };
     (get_compute_token, $c:tt, $r:tt) => {
         tokens::compute_token($c.log, $c.views, $c.signing, &$c.caller.principal, &$r.endpoint).await?

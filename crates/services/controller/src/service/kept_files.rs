@@ -33,7 +33,19 @@ pub async fn check(controller: &Controller, request: v1::KeptTimelines) -> Resul
         for timeline in &request.timelines {
             let ids = convert::timeline(Some(timeline))
                 .map_err(|error| Status::invalid_argument(error.to_string()))?;
-            response.push_verdicts(verdict(state, ids, &request.agent, worst_key_state(ids.0)));
+            let stands_by = controller
+                .raft
+                .tables()
+                .policies()
+                .standby(ids.1)
+                .is_some_and(|it| it.as_str() == request.agent);
+            response.push_verdicts(verdict(
+                state,
+                ids,
+                &request.agent,
+                stands_by,
+                worst_key_state(ids.0),
+            ));
         }
         response.purged_logs = purged(state, request.logs);
         Ok(response)
@@ -67,7 +79,13 @@ fn purged(state: &State, mut logs: Vec<v1::KeptLog>) -> Vec<v1::KeptLog> {
     logs
 }
 
-fn verdict(state: &State, ids: (TenantId, TimelineId), agent: &str, key: Option<KeyState>) -> KeptVerdict {
+fn verdict(
+    state: &State,
+    ids: (TenantId, TimelineId),
+    agent: &str,
+    stands_by: bool,
+    key: Option<KeyState>,
+) -> KeptVerdict {
     let tenant = state.tenants.get(&ids.0);
     let Some((tenant, timeline)) = tenant.and_then(|tenant| Some((tenant, tenant.timelines.get(&ids.1)?)))
     else {
@@ -82,7 +100,7 @@ fn verdict(state: &State, ids: (TenantId, TimelineId), agent: &str, key: Option<
     });
     match key {
         _ if is_deleted => KeptVerdict::Deleted,
-        _ if !is_here => KeptVerdict::Moved,
+        _ if !is_here && !stands_by => KeptVerdict::Moved,
         _ if tenant.encryption.is_none() => KeptVerdict::Plain,
         None | Some(KeyState::Unspecified) => KeptVerdict::Unspecified,
         Some(KeyState::Revoked) => KeptVerdict::Revoked,

@@ -2,7 +2,7 @@
 
 use lakebed_auth::Principal;
 use lakebed_controller_core::limits::{self, Occasion};
-use lakebed_placement::limits::{LimitChange, TOO_MANY_COMPUTES};
+use lakebed_placement::limits::LimitChange;
 use lakebed_placement::replicated::TableChange;
 use lakebed_proto::v1;
 use tonic::Status;
@@ -40,16 +40,20 @@ pub async fn list_limits(
     })
 }
 
-pub async fn set_limits(
-    controller: &Controller,
-    request: v1::SetLimitsRequest,
-) -> Result<v1::LimitsOfTenant> {
-    let checked = |limit: Option<v1::NewLimit>, least: u64, rule: &str| match limit.map(|limit| limit.value) {
+/// The stored form of a new limit, which is 0 for none.
+pub(super) fn checked(limit: Option<v1::NewLimit>, least: u64, rule: &str) -> Result<Option<u64>> {
+    match limit.map(|limit| limit.value) {
         Some(Some(value)) if value < least => {
             Err(Status::invalid_argument(format!("the limit on {rule}, or none")))
         }
         value => Ok(value.map(Option::unwrap_or_default)),
-    };
+    }
+}
+
+pub async fn set_limits(
+    controller: &Controller,
+    request: v1::SetLimitsRequest,
+) -> Result<v1::LimitsOfTenant> {
     let log = Log::of(controller);
     let tenant = log.tenant_id(&request.tenant).await?;
     let change = LimitChange::Set {
@@ -62,6 +66,14 @@ pub async fn set_limits(
         computes: checked(request.computes, 1, "computes must be at least 1")?,
         running: controller.decide(|core, state| limits::active(core, state, tenant)),
     };
+    if let Some(bytes) = checked(
+        request.local_disk_bytes,
+        128 << 20,
+        "the local disk must be at least 128MiB",
+    )? {
+        log.commit_table(TableChange::Limits(tenant, LimitChange::LocalDisk(bytes)))
+            .await?;
+    }
     let was_unlimited = controller.raft.tables().limits().of(tenant).computes == 0;
     log.commit_table(TableChange::Limits(tenant, change)).await?;
     if was_unlimited {
@@ -77,23 +89,24 @@ pub async fn admit(controller: &Controller, endpoint: &str) -> Result<()> {
     let limited = decide(controller, |core, state, tables| {
         let found = core.index.find(state, endpoint)?;
         let permits = tables.limits().permits_of(found.tenant.0);
-        Ok::<_, Status>(permits.map(|_| (found.tenant.0, found.name.clone())))
+        Ok::<_, Status>(permits.map(|_| (found.tenant.0, found.name.clone(), limits::is_exempt(found))))
     });
-    let Some((tenant, name)) = limited? else {
+    let Some((tenant, name, is_exempt)) = limited? else {
         return Ok(());
     };
     // The log decides. This only keeps repeated refusals out of it.
-    let has_room = || {
-        decide(controller, |_, state, tables| {
-            tables.limits().admits(state, tables.operations(), tenant, &name)
-        })
-    };
-    if !has_room() {
+    let check = || decide(controller, |_, state, tables| tables.admit(state, tenant, &name));
+    if !is_exempt && check().is_err() {
         settle(controller, tenant, Occasion::WaitingStart).await;
-        if !has_room() {
-            return Err(wire::rejected(&TOO_MANY_COMPUTES));
-        }
+        check().map_err(|rejection| wire::rejected(&rejection))?;
     }
-    let change = TableChange::Limits(tenant, LimitChange::Admit(name));
+    let change = TableChange::Limits(
+        tenant,
+        if is_exempt {
+            LimitChange::Count(name)
+        } else {
+            LimitChange::Admit(name)
+        },
+    );
     Log::of(controller).propose_table(change).await.map(drop)
 }

@@ -8,6 +8,7 @@ use lakebed_placement::access::AuditRecord;
 use lakebed_placement::entry::{LogEntry, UpgradeStep};
 use lakebed_placement::operation::{Operation, OperationId};
 use lakebed_placement::records::{RECORD_FORMAT, RecordChange};
+use lakebed_placement::replicated::Recall;
 use lakebed_placement::replicated::{TABLE_FORMAT, TableChange};
 use lakebed_placement::versions::BRANCH_VERSION_FORMAT;
 use lakebed_placement::{Command, Outcome, Rejection, State};
@@ -156,6 +157,33 @@ impl<'a> Log<'a> {
             .collect()
     }
 
+    /// Refuses unless every controller reads a format.
+    pub fn require(self, format: u32) -> Result<()> {
+        let old = self.controllers_before(format).join(", ");
+        if old.is_empty() || format <= self.format() {
+            return Ok(());
+        }
+        Err(Status::failed_precondition(format!(
+            "not known to support this operation: {old}; upgrade, start or remove each, and try again"
+        )))
+    }
+
+    /// Repeats a change that the limit on branches has refused. Only then does it need format 10.
+    pub async fn past_limit(
+        self,
+        tenant: TenantId,
+        result: Result<Outcome>,
+        recall: Recall,
+    ) -> Result<Outcome> {
+        let is_full = self.0.raft.tables().limits().is_full(&self.state(), tenant);
+        match result {
+            Err(status) if is_full && status.code() == Code::FailedPrecondition => {
+                self.commit_table(TableChange::PastLimit(recall.into())).await
+            }
+            result => result,
+        }
+    }
+
     /// Raises the state to format 8, after which no older controller is admitted.
     pub async fn begin_records(self) -> Result<()> {
         self.0.active().await?;
@@ -166,13 +194,7 @@ impl<'a> Log<'a> {
         if self.0.raft.state().cluster.is_none() {
             return Err(wire::rejected(&Rejection::UpgradeIncomplete));
         }
-        let old = self.controllers_before(RECORD_FORMAT);
-        if !old.is_empty() {
-            return Err(Status::failed_precondition(format!(
-                "not known to support this operation: {}; upgrade, start or remove each, and try again",
-                old.join(", ")
-            )));
-        }
+        self.require(RECORD_FORMAT)?;
         let entry = |at_unix_micros| LogEntry::Records {
             at_unix_micros,
             change: RecordChange::Begin,
@@ -226,6 +248,12 @@ impl<'a> Log<'a> {
     /// As [`propose`](Self::propose). The state must have tables already.
     pub async fn propose_table(self, change: TableChange) -> Result<Outcome> {
         self.0.active().await?;
+        if change.format() <= self.format().max(TABLE_FORMAT) {
+            return self.append_table_change(change).await;
+        }
+        // No older controller may join between the check and the entry.
+        let _members = self.0.changing_members.lock().await;
+        self.require(change.format())?;
         self.append_table_change(change).await
     }
 

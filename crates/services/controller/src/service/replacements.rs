@@ -70,7 +70,7 @@ pub async fn replace_branch(
         }
         Some(Change::Reset(it)) => {
             let request = (v1::ResetBranchRequest { tenant, ..it }, id);
-            Box::pin(restore::reset_branch(controller, request, keep_for)).await
+            Box::pin(restore::reset_branch(controller, None, request, keep_for)).await
         }
         Some(Change::Snapshot(it)) => {
             let request = (v1::RestoreSnapshotRequest { tenant, ..it }, id);

@@ -15,6 +15,7 @@ use tonic::Status;
 
 use super::branch_import::active;
 use super::branches::{earlier, request_tag};
+use super::owners::Owner;
 use super::replacements::KeepFor;
 use super::{Answer, BranchPoints, Log, Result, Views, random_id};
 use crate::branch_point::At;
@@ -80,12 +81,24 @@ pub async fn restore_branch(
 
 pub async fn reset_branch(
     controller: &Controller,
+    owner: Option<Owner>,
     (mut request, request_id): (v1::ResetBranchRequest, Option<RequestId>),
     keep_for: KeepFor,
 ) -> Answer<v1::RestoreBranchResponse> {
     let tenant = std::mem::take(&mut request.tenant);
     let tag = keep_for.in_tag(operations::tag("reset", request_id, &request));
-    let plan = plan_reset(controller, &tenant, &request, tag.clone());
+    let plan = async {
+        let Some(owner) = owner else {
+            return plan_reset(controller, &tenant, &request, tag.clone()).await;
+        };
+        let check = |branch: &BranchRef| owner.check(controller, branch.timeline);
+        // Planning already cancels the branch's handovers.
+        check(&Views::of(controller).branch_ref(&tenant, &request.branch).await?)?;
+        owner.require(request.keep_as.is_empty(), "cannot keep a previous state")?;
+        request.from = owner.source(controller, &request.from)?;
+        let operation = plan_reset(controller, &tenant, &request, tag.clone()).await?;
+        check(&operation.branch).map(|()| operation)
+    };
     replace(controller, &tenant, tag.as_ref(), keep_for.in_plan(plan)).await
 }
 

@@ -49,6 +49,17 @@ pub async fn move_shard(
         shard.map_err(|_| Status::invalid_argument(format!("there is no shard {}", request.shard)))?;
     let to = NodeId(request.node_id);
     views.check_shard_target(to)?;
+    let importing = log
+        .state()
+        .tenants
+        .get(&tenant)
+        .filter(|it| it.has_import())
+        .and_then(|it| Some(it.shards.get(usize::from(shard))?.node));
+    if importing.is_some_and(|owner| owner != to && views.is_up(owner)) {
+        return Err(Status::failed_precondition(
+            "a move would abort the tenant's import, copy or upgrade; try again when that has ended",
+        ));
+    }
     if log.commit(Command::MoveShard { tenant, shard, to }).await? == Outcome::Applied {
         tracing::info!(%tenant, shard, %to, "shard assigned to a pageserver");
     }

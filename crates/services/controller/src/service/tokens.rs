@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use lakebed_auth::token::{Claims, Signer};
 use lakebed_auth::{Grant, Principal, Role, unix_seconds};
+use lakebed_placement::Name;
 use lakebed_placement::access::{Key, Token, TokenChange};
 use lakebed_placement::endpoint::{Located, Mode};
 use lakebed_placement::{Change, Cluster, Rejection, State};
@@ -21,7 +22,7 @@ use crate::controller::work::Signing;
 use crate::{access, random, wire};
 
 const DAY: u64 = 86_400;
-const MAX_TTL_SECONDS: u64 = 366 * DAY;
+pub(super) const MAX_TTL_SECONDS: u64 = 366 * DAY;
 const COMPUTE_TTL_SECONDS: u64 = 7 * DAY;
 /// How long a key signs.
 const SIGNING_SECONDS: u64 = DAY;
@@ -47,7 +48,7 @@ fn check_authenticated(caller: &Principal) -> Result<()> {
     }
 }
 
-fn new_id() -> Result<String> {
+pub(super) fn new_id() -> Result<String> {
     Ok(format!("{:016x}", random::number()?))
 }
 
@@ -67,7 +68,7 @@ fn info(id: &str, token: &Token) -> v1::TokenInfo {
 fn grant(state: &State, request: &v1::CreateTokenRequest) -> Result<(Grant, String)> {
     let role = request.role.parse::<Role>().ok().filter(|role| !role.is_node());
     let role = role.ok_or_else(|| {
-        Status::invalid_argument("the role must be admin, tenant-admin, viewer, compute or replica")
+        Status::invalid_argument("the role must be admin, tenant-admin, viewer, branches, compute or replica")
     })?;
     let (has_tenant, has_branch) = (!request.tenant.is_empty(), !request.branch.is_empty());
     let wrong = match role {
@@ -150,27 +151,47 @@ async fn change_tokens(log: Log<'_>, change: TokenChange) -> Result<()> {
     Ok(())
 }
 
+/// Returns the holder's name.
+pub(super) fn check_request(caller: &Principal, name: &str, ttl_seconds: u64) -> Result<Name> {
+    check_authenticated(caller)?;
+    if !(1..=MAX_TTL_SECONDS).contains(&ttl_seconds) {
+        return Err(Status::invalid_argument(
+            "a token's lifetime must be between 1 second and 366 days",
+        ));
+    }
+    wire::name(name)
+}
+
+pub(super) fn claims(jti: String, holder: &str, ttl_seconds: u64, grants: Vec<Grant>) -> Claims {
+    Claims {
+        jti,
+        sub: holder.to_owned(),
+        exp: unix_seconds() + ttl_seconds,
+        grants,
+    }
+}
+
 pub async fn create_token(
     log: Log<'_>,
     signing: &Signing,
     caller: &Principal,
     request: v1::CreateTokenRequest,
 ) -> Answer<v1::CreatedToken> {
-    check_authenticated(caller)?;
-    let name = wire::name(&request.name)?.to_string();
-    if !(1..=MAX_TTL_SECONDS).contains(&request.ttl_seconds) {
-        return Err(Status::invalid_argument(
-            "a token's lifetime must be between 1 second and 366 days",
-        ));
-    }
+    let name = check_request(caller, &request.name, request.ttl_seconds)?;
     let (grant, scope) = log.look(|state| grant(state, &request)).await?;
-    let (signer, role) = (signer(log, signing, None).await?, grant.role.to_string());
-    let claims = Claims {
-        jti: new_id()?,
-        sub: name.clone(),
-        exp: unix_seconds() + request.ttl_seconds,
-        grants: vec![grant],
-    };
+    let claims = claims(new_id()?, name.as_str(), request.ttl_seconds, vec![grant]);
+    issue(log, signing, claims, request.role, scope).await
+}
+
+/// Records and signs a token. Its `role` and `scope` are for people.
+pub(super) async fn issue(
+    log: Log<'_>,
+    signing: &Signing,
+    claims: Claims,
+    role: String,
+    scope: String,
+) -> Answer<v1::CreatedToken> {
+    let (signer, name) = (signer(log, signing, None).await?, claims.sub.clone());
     let token = Token {
         name,
         role,
@@ -203,20 +224,18 @@ pub async fn compute_token(
     endpoint: &str,
 ) -> Result<v1::ComputeToken> {
     check_authenticated(caller)?;
-    let grants = log
-        .look(|state| {
-            views
-                .find_endpoint(state, endpoint)
-                .map(|found| vec![compute_grant(found)])
-        })
-        .await?;
-    let signer = signer(log, signing, None).await?;
-    let claims = Claims {
-        jti: new_id()?,
-        sub: endpoint.to_owned(),
-        exp: unix_seconds() + COMPUTE_TTL_SECONDS,
-        grants,
+    let standby = endpoint.strip_suffix("/standby");
+    let find = |state: &State| {
+        views
+            .find_endpoint(state, standby.unwrap_or(endpoint))
+            .map(compute_grant)
     };
+    let mut grant = log.look(find).await?;
+    if standby.is_some() {
+        grant.role = Role::Replica;
+    }
+    let signer = signer(log, signing, None).await?;
+    let claims = claims(new_id()?, endpoint, COMPUTE_TTL_SECONDS, vec![grant]);
     Ok(v1::ComputeToken {
         token: signer.sign(&claims),
     })
@@ -232,12 +251,7 @@ pub async fn feed_token(
     if Security::installed().is_none() || !caller.authenticated {
         return Ok(Default::default());
     }
-    let claims = Claims {
-        jti: new_id()?,
-        sub: "feed".to_owned(),
-        exp: unix_seconds() + COMPUTE_TTL_SECONDS,
-        grants,
-    };
+    let claims = claims(new_id()?, "feed", COMPUTE_TTL_SECONDS, grants);
     Ok(v1::FeedToken {
         token: signer(log, signing, None).await?.sign(&claims),
         expires_unix_micros: micros(claims.exp),

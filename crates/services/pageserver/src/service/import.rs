@@ -96,7 +96,11 @@ pub(super) async fn receive(
     }
     if inheritance.is_none() && !node.is_importable(key, generation, timeline) {
         // Agents only add timelines to shards that a controller has attached.
-        caller.require("the import of a tenant", IMPORTERS, Target::Cluster)?;
+        if !caller.principal.may(IMPORTERS, Target::Cluster) {
+            return Err(Status::unavailable(
+                "the shard has moved during the import, or is not attached yet; try again",
+            ));
+        }
         node.claim_for_import(key, generation).await.map_err(status)?;
     }
     let imported = node.import_spool(

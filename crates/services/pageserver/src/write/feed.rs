@@ -47,7 +47,7 @@ use crate::storage::manifest::Cluster;
 use crate::timeline::Timeline;
 use crate::write::ingest::{IngestStop, Ingestor};
 
-/// Pause before the next safekeeper is tried.
+/// The least time between two attempts to connect.
 const RETRY: Duration = Duration::from_millis(200);
 /// A safekeeper sends at least an empty batch this often; silence beyond it means that the connection is dead, or that one record is
 /// so long and the link so slow. So it doubles each time, up to [`LONGEST_SILENCE`], until WAL arrives.
@@ -60,6 +60,8 @@ const READER_PATIENCE: Duration = Duration::from_secs(1);
 const QUIET: Duration = Duration::from_secs(1);
 /// Once another safekeeper has more, the source must deliver within the permitted silence divided by this.
 const OVERTAKEN_DIVISOR: u32 = 4;
+/// While a reader waits, a source that has exceeded the reader's timeout gets only this long.
+const OVERTAKEN_WITH_READER: Duration = Duration::from_millis(100);
 /// How long a waking feed waits for its usual safekeeper once another has answered. Shards that use the same one share
 /// its decoding.
 const PREFERENCE: Duration = Duration::from_millis(25);
@@ -144,7 +146,10 @@ impl Feed<'_> {
         loop {
             tokio::select! {
                 reason = self.alternate(&addresses, &subscription) => {
-                    tracing::error!(%reason, "ingest stopped: this record cannot be replayed");
+                    // A shard that has moved away is closed as if it were deleted.
+                    if !matches!(reason, IngestStop::State(crate::timeline::TimelineError::Deleted(_))) {
+                        tracing::error!(%reason, "ingest stopped: this record cannot be replayed");
+                    }
                     return self.timeline.stop(reason.to_string());
                 }
                 changed = safekeepers.changed() => if changed.is_err() { return },
@@ -248,6 +253,7 @@ impl Feed<'_> {
                 patience: &mut self.patience,
                 silence: &mut self.silence,
             };
+            let earliest_retry = Instant::now() + RETRY;
             let end = follower.follow(&mut admission, window).await;
             admission.disconnected();
             match end {
@@ -270,7 +276,7 @@ impl Feed<'_> {
                 Err(End::Stop(reason)) => return Err(reason),
             }
             self.next += 1;
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep_until(earliest_retry).await;
             // If a safekeeper has WAL after all, its watch fires at once.
             if self.last_wal.elapsed() >= self.node.config.idle() && subscription.is_supported() {
                 return Ok(());
@@ -465,7 +471,12 @@ impl Follower<'_> {
         let grace = *self.silence / OVERTAKEN_DIVISOR;
         let overtaken = async {
             tokio::time::sleep_until(self.moved + QUIET).await;
-            tokio::time::sleep_until(self.rivals.ahead_since(self.timeline).await + grace).await;
+            let since = self.rivals.ahead_since(self.timeline).await;
+            let reader = async {
+                tokio::time::sleep_until(overdue.max(since + OVERTAKEN_WITH_READER)).await;
+                self.timeline.reader_waits.notified().await;
+            };
+            tokio::time::timeout_at(since + grace, reader).await.is_ok()
         };
         tokio::select! {
             biased;
@@ -475,8 +486,11 @@ impl Follower<'_> {
                 }
                 word.context("timed out waiting for the safekeeper")
             }
-            () = overtaken => {
-                *self.silence = (*self.silence * 2).min(LONGEST_SILENCE);
+            has_reader = overtaken => {
+                match has_reader {
+                    true => *self.patience = (*self.patience * 2).min(SILENCE),
+                    false => *self.silence = (*self.silence * 2).min(LONGEST_SILENCE),
+                }
                 Err(anyhow::anyhow!(
                     "the feed is stalled at {}, and another safekeeper has more",
                     self.timeline.last_record()

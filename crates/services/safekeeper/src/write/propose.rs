@@ -152,6 +152,7 @@ pub(crate) async fn serve(stream: ProposerStream) {
     } = stream;
     let Some(working) = &timeline.working else { return };
     let here = Live::new(&timeline.proposers);
+    let _listening = timeline.signals.listen();
     let (read, write) = match socket.attach() {
         Ok(socket) => tokio::io::split(socket),
         Err(error) => return tracing::warn!(%error, "a proposer's connection is lost"),
@@ -209,7 +210,12 @@ impl RequestReader<'_> {
 
     async fn forward(&mut self, mut request: Request, out: &mpsc::Sender<Outgoing>) -> Result<(), Status> {
         loop {
-            self.enqueue(request, out).await?;
+            let has_wal = matches!(&request, Request::Append { bytes, .. } if !bytes.is_empty());
+            let blocked = Live::new(&self.timeline.signals.blocked);
+            let queued = self.enqueue(request, out).await;
+            self.timeline.signals.record(has_wal);
+            drop(blocked);
+            queued?;
             request = loop {
                 if let Some(frame) = self.inbound.next()? {
                     let (again, next) = self.unpack.request(message(frame)?)?;
@@ -219,6 +225,8 @@ impl RequestReader<'_> {
                 if !matches!(self.inbound.read(&mut self.read).await, Ok(1..)) {
                     return Ok(());
                 }
+                // On a slow link, one message can take seconds.
+                self.timeline.signals.record(false);
             };
         }
     }

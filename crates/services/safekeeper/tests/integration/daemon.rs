@@ -23,3 +23,4 @@ mod sample;
 mod scrub;
 mod stream;
 mod watch;
+mod witness;

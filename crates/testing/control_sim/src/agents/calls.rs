@@ -54,6 +54,24 @@ pub async fn execute(agent: NodeId, call: &Call) -> Result<Reply, Status> {
             reply(found)
         }),
         "RunPlatformStep" => reply(site(|s| adopt(s, agent, call.message()))?),
+        "Probe" => Err(Status::unimplemented("")),
+        "KeepWarm" => {
+            let names = call
+                .message::<v1::KeepWarmRequest>()
+                .endpoints
+                .into_iter()
+                .map(|it| it.name);
+            let mut list = v1::StandbyList::default();
+            list.standbys.extend(names.map(|name| {
+                (
+                    name,
+                    message!(StandbyStatus {
+                        state: v1::StandbyState::Warm
+                    }),
+                )
+            }));
+            reply(list)
+        }
         "GetHostLoad" => reply(site(|s| load(s, agent))),
         "RunFeedStep" => reply(followers::feeds::step(agent, call.message()).await?),
         "FindBinaries" | "AnalyzeMissing" | "CheckSettings" | "TryCutOver" | "EndLockouts" | "ReadMeter" => {

@@ -34,6 +34,16 @@ pub fn limit(tenant: &str, computes: Option<u64>) -> Pending<v1::LimitsOfTenant>
     )
 }
 
+pub fn stand_by(endpoint: &str, is_on: bool) -> Pending<v1::EndpointInfo> {
+    rpc!(
+        update_endpoint_with_policy,
+        UpdateEndpointWithPolicyRequest {
+            name: endpoint,
+            policy: message!(EndpointPolicyChange { standby: is_on })
+        }
+    )
+}
+
 pub async fn act() -> Option<()> {
     let (choice, is_on, index) = site(|s| {
         (
@@ -110,6 +120,7 @@ pub async fn act() -> Option<()> {
         7 => site(|s| s.agents.busy = [AGENTS[index]].into()),
         8 if clients::owns(branch.tenant) => drop(super::start_by_hand(branch).await),
         9 => drop(rpc!(adopt_platform, AdoptPlatformRequest { endpoint: endpoint? }).await),
+        10 if clients::owns(branch.tenant) => drop(stand_by(&endpoint?, true).await),
         _ => drop(starts::connect(endpoint?).await),
     }
     Some(())

@@ -157,3 +157,32 @@ fn a_safekeeper_without_its_disk_and_a_taken_id_are_refused() {
         }
     });
 }
+
+#[test]
+fn a_shard_is_not_moved_under_an_import() {
+    scenario(1, async {
+        form(FORMAT).await;
+        rpc!(
+            create_tenant,
+            CreateTenantRequest {
+                name: "acme",
+                shards: 1_u32
+            }
+        )
+        .await
+        .unwrap();
+        let owner = site(|s| s.log.state.find_tenant("acme").unwrap().1.shards[0].node);
+        let other = crate::nodes::PAGESERVERS
+            .into_iter()
+            .find(|it| *it != owner)
+            .unwrap();
+        let moved = rpc!(
+            move_shard,
+            MoveShardRequest {
+                tenant: "acme",
+                node_id: other.0
+            }
+        );
+        refused(moved.await, Code::FailedPrecondition, "would abort");
+    });
+}

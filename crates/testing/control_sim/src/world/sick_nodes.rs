@@ -94,7 +94,7 @@ fn serves(s: &mut Site) -> bool {
 }
 
 /// How often shards, endpoints and safekeepers have moved.
-fn moved() -> [usize; 3] {
+pub(super) fn moved() -> [usize; 3] {
     let count = |kind| site(|s| s.log.events.iter().filter(|event| *event == kind).count());
     [
         count("MoveShards"),

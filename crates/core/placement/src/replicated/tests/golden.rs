@@ -221,6 +221,7 @@ fn the_policy_of_an_endpoint_keeps_its_bytes() {
         local_disk_bytes: 1 << 30,
         readers: 1,
         max_lag_ms: Some(5000),
+        standby: false,
     };
     let change = PolicyChange::of(whole.state().endpoints().next().unwrap(), policy);
     let entry = entry(TableChange::Policy(change.into()));

@@ -131,3 +131,95 @@ fn limits_keep_their_bytes_and_survive_a_recovery_without_their_permits() {
         Some(&Default::default())
     );
 }
+
+#[test]
+fn owners_standbys_and_exemptions_have_format_10() {
+    use crate::access::Token;
+    use crate::owners::{self, Terms};
+    use crate::policies::{Policy, PolicyChange};
+    use crate::records::succession::NewBranch;
+    use crate::replicated::Recall;
+
+    let (mut whole, tenant, mut lines) = (cluster(), tenant_id(1), Vec::new());
+    let mut apply = |whole: &mut Replicated, change: TableChange| {
+        assert_eq!(change.format(), 10);
+        let entry = entry(change);
+        lines.push(entry.encode().unwrap());
+        assert_eq!(LogEntry::decode(lines.last().unwrap()).unwrap(), entry);
+        whole.apply(&entry)
+    };
+    let [holder, role, scope, key] = Default::default();
+    let token = Token {
+        name: holder,
+        role,
+        scope,
+        key,
+        expires_unix_micros: 900,
+        revoked: false,
+    };
+    whole
+        .state
+        .cluster
+        .as_mut()
+        .unwrap()
+        .tokens
+        .issued
+        .insert("id".into(), token);
+    let owner = |login: &str| {
+        let terms = Terms {
+            branches: 2,
+            computes: 1,
+            ..Terms::new(timeline_id(1), login.into())
+        };
+        TableChange::Owner(tenant, name("ci"), "id".into(), terms)
+    };
+    let new = |id, owner: Option<&str>| {
+        let mut new = NewBranch::new(branch(&format!("b{id}"), id, 1, 1500), main_of(1));
+        new.owner = owner.map(name);
+        Box::new(new)
+    };
+    apply(&mut whole, owner("app")).unwrap();
+    apply(&mut whole, owner("postgres")).unwrap_err();
+    for id in [2, 3] {
+        apply(&mut whole, TableChange::Branch(new(id, Some("ci")))).unwrap();
+        make_ready(&mut whole.state, id);
+    }
+    assert_eq!(
+        apply(&mut whole, TableChange::Branch(new(4, Some("ci")))),
+        Err(owners::TOO_MANY_BRANCHES)
+    );
+    for endpoint in ["acme-b2", "acme-b2", "acme-main"] {
+        whole.apply(&admit(endpoint)).unwrap();
+    }
+    assert_eq!(whole.apply(&admit("acme-b3")), Err(owners::TOO_MANY_COMPUTES));
+
+    whole.apply(&set()).unwrap();
+    let timeline = timeline_id(3);
+    whole
+        .apply(&command(Change::SoftDeleteBranch {
+            tenant,
+            timeline,
+            purge_unix_micros: 900,
+        }))
+        .unwrap();
+    let policy = Policy {
+        standby: true,
+        ..Policy::default()
+    };
+    for change in [
+        TableChange::PastLimit(Recall::Undelete(tenant, timeline, name("b3")).into()),
+        TableChange::PastLimit(Recall::Branch(new(4, None)).into()),
+        TableChange::Limits(tenant, LimitChange::LocalDisk(1 << 30)),
+        TableChange::Policy(PolicyChange::of(whole.state.find_endpoint("acme-main").unwrap(), policy).into()),
+        TableChange::Standby(timeline_id(1), Some(name("a2"))),
+    ] {
+        assert_eq!(apply(&mut whole, change), Ok(Outcome::Applied));
+    }
+    assert_eq!(
+        whole.apply(&command(branch("b5", 5, 1, 1500))),
+        Err(TOO_MANY_BRANCHES)
+    );
+    assert_eq!(Replicated::decode(&whole.encode().unwrap()).unwrap(), whole);
+    lines.push(serde_json::to_vec(&whole.tables.rows).unwrap());
+    golden("controller-owners-10.jsonl", lines.into_iter());
+}

@@ -23,6 +23,11 @@ pub(super) fn budget(configured: Option<u64>, available: u64, largest_cache: u64
         .min(available.saturating_sub(reserve))
 }
 
+/// One standby gets an equal share of the budget, or all that the others do not use.
+pub(super) fn standby_share(budget: u64, standbys: usize, used_by_others: u64) -> u64 {
+    (budget / standbys as u64).max(budget.saturating_sub(used_by_others))
+}
+
 /// Why a branch's files must be deleted, given the last verdict and its age.
 pub(super) fn expiry(
     verdict: KeptVerdict,

@@ -3,6 +3,7 @@
 use lakebed_controller_core::look_back::is_temporary;
 use lakebed_placement::records::BranchRef;
 use lakebed_placement::records::succession::NewBranch;
+use lakebed_placement::replicated::Recall;
 use lakebed_placement::replicated::TableChange;
 use lakebed_placement::{Change, Command, Rejection, State};
 use lakebed_types::TimelineId;
@@ -70,7 +71,8 @@ pub(super) async fn host(
             let mut new = NewBranch::new(create, source);
             // A default endpoint would let clients write with the passwords of the past.
             new.omits_endpoint = true;
-            log.commit_table(TableChange::Branch(new.into())).await?;
+            let result = log.commit_table(TableChange::Branch(new.clone().into())).await;
+            log.past_limit(tenant, result, Recall::Branch(new.into())).await?;
             timeline
         }
     };

@@ -1,14 +1,18 @@
 //! The policies and readers of endpoints, as clients, agents and gateways read them.
 
 use lakebed_auth::Principal;
+use lakebed_controller_core::standby;
 use lakebed_placement::endpoint::{Located, Options};
+use lakebed_placement::policies::Policy;
 use lakebed_placement::policies::{Policies, with_access_of};
 use lakebed_placement::replicated::Tables;
 use lakebed_proto::endpoint_policy::MAX_NAMES;
 use lakebed_proto::v1;
+use lakebed_types::TimelineId;
 use tonic::{Response, Status};
 
 use crate::controller::Controller;
+use crate::service::owners::Owner;
 use crate::service::{Log, Result};
 use crate::wire::endpoints::policy::to_wire;
 
@@ -29,9 +33,18 @@ pub async fn list(
             .filter_map(|name| controller.find_endpoint(state, name).ok());
         let visible = found.filter(|found| caller.sees(Some(found.tenant.0)));
         let mut list = v1::EndpointPolicyList::default();
-        list.endpoints = visible
-            .map(|found| describe(&controller.raft.tables(), found))
-            .collect();
+        let owner = Owner::of(controller, caller);
+        for found in visible {
+            let mut info = describe(&controller.raft.tables(), found);
+            info.is_callers = owner
+                .as_ref()
+                .is_some_and(|it| it.check(controller, found.timeline.0).is_ok());
+            if info.policy.is_some_and(|it| it.standby) {
+                let known = controller.core().standbys.all().get(&info.name).cloned();
+                info.standby = known.or_else(|| Some(standby::status(v1::StandbyState::Warming, "", "")));
+            }
+            list.endpoints.push(info);
+        }
         Ok(list)
     });
     listed.await
@@ -139,4 +152,25 @@ pub(super) fn check_reader(
         "endpoint {} is a reader of {primary}; {advice} with `lakebed endpoint update {primary}`",
         found.name
     )))
+}
+
+/// A change of options that keeps an endpoint always on if its `policy` has a standby.
+pub(super) fn with_standby(
+    controller: &Controller,
+    timeline: TimelineId,
+    policy: Policy,
+    change: Option<v1::EndpointChange>,
+) -> Result<v1::EndpointChange> {
+    let mut change = change.unwrap_or_default();
+    if policy.standby && *change.idle_timeout_ms.get_or_insert(0) != 0 {
+        return Err(Status::failed_precondition(
+            "an endpoint with a standby is always on; an idle timeout needs --standby off",
+        ));
+    }
+    if policy.standby && controller.raft.tables().followers().reserving(timeline).is_some() {
+        return Err(Status::failed_precondition(
+            "a follower can have no standby before its promotion; use --standby off",
+        ));
+    }
+    Ok(change)
 }

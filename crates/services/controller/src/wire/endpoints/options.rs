@@ -123,6 +123,10 @@ pub struct EndpointOptions {
     #[serde(default, deserialize_with = "present")]
     #[schema(value_type = Option<u64>, minimum = 2)]
     hang_timeout_seconds: Option<Limit<u64>>,
+    /// Of a primary: another agent keeps a warm cache for a fast failover. It removes the idle timeout, and gives the tenant secondaries.
+    #[arg(long, value_name = "on|off", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    #[arg(help = "Keep it always on, with a warm cache on another agent for a fast failover. Initially off")]
+    standby: Option<bool>,
     /// Of a primary: the number of replicas behind its read-only connection string.
     #[arg(long, value_name = "N")]
     #[arg(help = "Keep this many replicas behind a primary's read-only connection string. Initially 0")]
@@ -177,6 +181,7 @@ impl EndpointOptions {
         policy.hang_timeout_ms = take("hang_timeout_seconds", &mut self.hang_timeout_seconds, 1000)?;
         policy.max_lag_ms = take("max_lag_seconds", &mut self.max_lag_seconds, 1000)?;
         policy.local_disk_bytes = take("local_disk_bytes", &mut self.local_disk_bytes, 1)?;
+        policy.standby = self.standby.take();
         (policy.auto_move, policy.readers) = (self.auto_move.take(), self.readers.take());
         Ok(policy)
     }

@@ -18,6 +18,7 @@ pub fn to_wire(policy: Policy) -> v1::EndpointPolicy {
     wire.sized = policy.sized;
     wire.auto_move = policy.auto_move;
     wire.local_disk_bytes = policy.local_disk_bytes;
+    wire.standby = policy.standby;
     wire.readers = policy.readers;
     wire.max_lag_ms = policy.max_lag_ms;
     wire
@@ -50,6 +51,7 @@ pub fn changed(mut policy: Policy, change: v1::EndpointPolicyChange) -> Result<P
     policy.sized = change.sized.unwrap_or(policy.sized);
     policy.auto_move = change.auto_move.unwrap_or(policy.auto_move);
     policy.local_disk_bytes = change.local_disk_bytes.unwrap_or(policy.local_disk_bytes);
+    policy.standby = change.standby.unwrap_or(policy.standby);
     policy.readers = change.readers.unwrap_or(policy.readers);
     policy.max_lag_ms = change.max_lag_ms.or(policy.max_lag_ms);
     Ok(policy)

@@ -1,0 +1,268 @@
+//! The agents that stand by for primaries, and the early failover of those primaries and their tenants' shards.
+//!
+//! Missing heartbeats alone prove little, because a process may be waiting for a frozen controller. So the leader also probes it,
+//! and takes a primary over only if a quorum of safekeepers misses its compute too. A wrong verdict ends sessions, but loses no
+//! commit: terms and generations fence as in any failover.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use lakebed_placement::endpoint::{EndpointChange, Located};
+use lakebed_placement::repair::relieve;
+use lakebed_placement::replicated::{TableChange, Tables};
+use lakebed_placement::{Change, Command, Condition, Conditions, Name, State};
+use lakebed_proto::v1::{self, EndpointState, StandbyState};
+use lakebed_types::TenantId;
+
+use crate::Leader;
+use crate::endpoints::{self, Step, minimum};
+use crate::health::Fitness;
+use crate::platforms::fit;
+
+/// How long every witness must have heard nothing.
+pub const SILENCE: Duration = Duration::from_millis(1500);
+
+/// What the leader has heard.
+#[derive(Default)]
+pub struct Standbys {
+    /// By address: when a probed process last responded, or was first probed.
+    responses: BTreeMap<String, Duration>,
+    /// By endpoint.
+    statuses: BTreeMap<String, v1::StandbyStatus>,
+    tenants: BTreeSet<TenantId>,
+}
+
+impl Standbys {
+    /// The standby of every endpoint that wants one.
+    pub fn all(&self) -> &BTreeMap<String, v1::StandbyStatus> {
+        &self.statuses
+    }
+
+    /// Takes an agent's report on an endpoint.
+    pub fn record(&mut self, endpoint: &str, status: v1::StandbyStatus) {
+        if let Some(known) = self
+            .statuses
+            .get_mut(endpoint)
+            .filter(|it| it.agent == status.agent)
+        {
+            *known = status;
+        }
+    }
+
+    pub(crate) fn problems(&self) -> impl Iterator<Item = v1::Problem> {
+        let cold = self
+            .statuses
+            .iter()
+            .filter(|(_, it)| matches!(it.state(), StandbyState::Unplaced | StandbyState::Failed));
+        cold.map(|(name, status)| v1::Problem {
+            what: format!("endpoint {name} has no warm standby: {}", status.message),
+            action: String::new(),
+        })
+    }
+}
+
+/// A status without figures.
+pub fn status(state: StandbyState, agent: &str, message: &str) -> v1::StandbyStatus {
+    let mut status = v1::StandbyStatus::default();
+    (status.state, status.agent, status.message) = (state.into(), agent.to_owned(), message.to_owned());
+    status
+}
+
+/// Notes the response to a probe.
+pub fn responded(core: &mut Leader, address: &str) {
+    if let Some(last) = core.standbys.responses.get_mut(address) {
+        *last = core.agents.peers.now();
+    }
+}
+
+/// What to do now.
+#[derive(Default)]
+#[non_exhaustive]
+pub struct Round {
+    /// To be proposed.
+    pub changes: Vec<TableChange>,
+    /// The addresses to probe.
+    pub probes: BTreeSet<String>,
+    /// The endpoints that each agent is to keep warm.
+    pub orders: BTreeMap<Name, Vec<String>>,
+    /// The endpoints whose safekeepers are to be asked, before a [`take_over`].
+    pub suspects: Vec<String>,
+    /// Whether shards wait for a round of repairs.
+    pub needs_repair: bool,
+}
+
+/// To be called several times a second.
+pub fn plan(core: &mut Leader, state: &State, tables: &Tables) -> Round {
+    let always_on = core
+        .index
+        .always_on
+        .iter()
+        .filter_map(|name| core.index.find(state, name).ok());
+    let all = Vec::from_iter(always_on.filter(|found| tables.policies().of(*found).standby));
+    let stored = |found: Located<'_>| tables.policies().standby(found.timeline.0);
+    core.agents.forget_standbys();
+    for &found in &all {
+        stored(found).inspect(|agent| core.agents.stand_by(agent, found.name.as_str(), minimum(found)));
+    }
+    let nodes = &mut core.nodes;
+    for node in Vec::from_iter(
+        nodes
+            .unresponsive
+            .extract_if(.., |node| nodes.peers.silence(node) < SILENCE),
+    ) {
+        // Otherwise its shards would return at once.
+        nodes.peers.count_outage(&node);
+    }
+    // The other endpoints of a lost agent need room more than a new standby does.
+    let may_move = !all.is_empty() && !core.agents.peers.is_losing_one(SILENCE);
+    core.standbys.tenants = all.iter().map(|found| found.tenant.0).collect();
+    let (mut round, mut known) = (Round::default(), std::mem::take(&mut core.standbys.statuses));
+    for found in all {
+        let (name, agent) = (found.name.to_string(), choose(core, found, stored(found)));
+        if may_move && agent.as_ref() != stored(found) {
+            round
+                .changes
+                .push(TableChange::Standby(found.timeline.0, agent.clone()));
+            agent
+                .as_ref()
+                .inspect(|agent| core.agents.stand_by(agent, &name, minimum(found)));
+        }
+        let current = match stored(found) {
+            Some(agent) => {
+                round.orders.entry(agent.clone()).or_default().push(name.clone());
+                let reported = known
+                    .remove(&name)
+                    .filter(|it| it.agent == agent.as_str() && found.endpoint.agent.as_ref() != Some(agent));
+                reported.unwrap_or_else(|| status(StandbyState::Warming, agent.as_str(), ""))
+            }
+            None => status(
+                StandbyState::Unplaced,
+                "",
+                "no other agent has room for it and suits it; start one",
+            ),
+        };
+        core.standbys.statuses.insert(name.clone(), current);
+        let owner = found.endpoint.agent.as_ref();
+        round
+            .probes
+            .extend(owner.and_then(|it| core.agents.address(it)).map(str::to_owned));
+        round.suspects.extend(is_suspect(core, found).then_some(name));
+        for shard in &found.tenant.1.shards {
+            let address = state.address(shard.node);
+            round.probes.extend(address.map(str::to_owned));
+            if core.nodes.silence(shard.node) >= SILENCE && address.is_some_and(|it| ignores_probes(core, it))
+            {
+                core.nodes.unresponsive.insert(shard.node);
+                round.needs_repair |= !core.nodes.condition(shard.node).is_down();
+            }
+        }
+    }
+    let (responses, now) = (&mut core.standbys.responses, core.agents.peers.now());
+    *responses = round
+        .probes
+        .iter()
+        .map(|it| (it.clone(), responses.get(it).copied().unwrap_or(now)))
+        .collect();
+    round
+}
+
+fn ignores_probes(core: &Leader, address: &str) -> bool {
+    core.standbys
+        .responses
+        .get(address)
+        .is_some_and(|last| core.agents.peers.now() - *last >= SILENCE)
+}
+
+/// A new leader has no address to probe, so it relies on the safekeepers.
+fn is_suspect(core: &Leader, found: Located<'_>) -> bool {
+    found.endpoint.agent.as_ref().is_some_and(|owner| {
+        core.agents.peers.silence(owner) >= SILENCE
+            && core
+                .agents
+                .address(owner)
+                .map_or(core.agents.peers.is_awaited(owner), |it| ignores_probes(core, it))
+    })
+}
+
+fn suits(core: &Leader, agent: &Name, found: Located<'_>) -> bool {
+    found.endpoint.agent.as_ref() != Some(agent)
+        && !core.agents.drains.contains(agent)
+        && core.agents.can_serve(agent, found.name.as_str(), minimum(found))
+        && core.agents.platforms.objection(agent, found).is_none()
+        && endpoints::fitness(core, agent, found) < Fitness::Unfit
+}
+
+/// The best agent that could start the endpoint now: in another zone if possible, and then the present standby.
+fn best(core: &Leader, found: Located<'_>) -> Option<Name> {
+    let (agents, owner) = (&core.agents, found.endpoint.agent.as_ref()?);
+    let is_usable = |agent: &Name| {
+        let is_sound = agents.peers.silence(agent) < SILENCE
+            && endpoints::fitness(core, agent, found) <= Fitness::Unknown;
+        suits(core, agent, found) && (is_sound || agents.standby_room(agent, found.name.as_str()).is_some())
+    };
+    let rank = |agent: &Name| {
+        (
+            !is_usable(agent),
+            agents.shares_zone(agent, &[owner]),
+            fit(agents, agent, found),
+        )
+    };
+    agents
+        .choose(&[], found.name.as_str(), minimum(found), rank)
+        .filter(is_usable)
+}
+
+/// A standby stays where it is unless it must leave, or can leave the primary's zone.
+fn choose(core: &Leader, found: Located<'_>, present: Option<&Name>) -> Option<Name> {
+    let (agents, owner) = (&core.agents, found.endpoint.agent.as_ref());
+    let is_near = |agent: &Name| agents.shares_zone(agent, owner.as_slice());
+    // The start that follows a failover or move needs the standby's files.
+    let is_running = agents.status(owner, found.name.as_str()).state() == EndpointState::Running;
+    match present {
+        Some(agent) if agents.peers.is_awaited(agent) || present == owner && !is_running => present.cloned(),
+        Some(agent) if suits(core, agent, found) => {
+            let further = is_near(agent).then(|| best(core, found)).flatten();
+            further.filter(|it| !is_near(it)).or_else(|| present.cloned())
+        }
+        _ => best(core, found),
+    }
+}
+
+/// Moves an endpoint whose compute a quorum has missed for [`SILENCE`], unless its agent has reappeared.
+pub fn take_over(core: &mut Leader, found: Located<'_>) -> Option<EndpointChange> {
+    let agent = best(core, found).filter(|_| is_suspect(core, found))?;
+    match endpoints::assign(&mut core.agents, found, agent, true) {
+        Step::Assign(change) => Some(*change),
+        _ => None,
+    }
+}
+
+/// Moves the shards of tenants with a standby off the pageservers that are unresponsive, but not down yet.
+pub(crate) fn fail_over(core: &Leader, state: &State, conditions: &Conditions) -> Vec<Command> {
+    let lost = BTreeSet::from_iter(
+        core.nodes
+            .unresponsive
+            .iter()
+            .copied()
+            .filter(|it| !conditions.of(*it).is_down() && core.nodes.silence(*it) >= SILENCE),
+    );
+    let (mut conditions, mut spares) = (conditions.clone(), BTreeSet::new());
+    for (node, condition) in &mut conditions.0 {
+        // So nothing moves if most nodes have fallen silent.
+        if core.nodes.silence(*node) >= SILENCE {
+            *condition = Condition::Down;
+        }
+        spares.extend((*condition <= Condition::Up).then_some(*node));
+    }
+    let mut commands = relieve(state, &conditions, &lost, &spares);
+    commands.retain_mut(|command| {
+        let Command::Change(Change::MoveShards { moves }) = command else {
+            return false;
+        };
+        moves.retain(|it| {
+            core.standbys.tenants.contains(&it.tenant) && !state.tenants[&it.tenant].has_import()
+        });
+        !moves.is_empty()
+    });
+    commands
+}

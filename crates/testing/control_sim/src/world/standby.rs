@@ -1,0 +1,141 @@
+//! A primary with a standby, beside one without.
+
+use std::time::Duration;
+
+use lakebed_placement::Condition;
+use lakebed_proto::v1::StandbyState;
+use lakebed_types::NodeId;
+use tokio::time::sleep;
+
+use super::sick_nodes::{moved, start};
+use crate::agents::{self, AGENTS};
+use crate::network::Link;
+use crate::nodes::{PAGESERVERS, SAFEKEEPERS};
+use crate::site::{site, wait};
+use crate::tests::scenario;
+use crate::users::operators;
+
+const MAIN: &str = "t0-main";
+const HOST: [NodeId; 3] = [AGENTS[0], PAGESERVERS[0], SAFEKEEPERS[0]];
+
+fn warm_standby() -> Option<NodeId> {
+    let status = site(|s| s.group.leader().core().standbys.all().get(MAIN).cloned())?;
+    AGENTS
+        .into_iter()
+        .find(|it| agents::name(*it).as_str() == status.agent && status.state() == StandbyState::Warm)
+}
+
+fn host() -> Option<NodeId> {
+    site(|s| s.agents.host(s.log.state.find_endpoint(MAIN)?))
+}
+
+/// Every message is lost, until the links are cleared.
+fn cut(nodes: &[NodeId]) {
+    let links = nodes.iter().flat_map(|node| [Link::To(*node), Link::From(*node)]);
+    site(|s| s.network.down.extend(links.map(|link| (link, Duration::MAX))));
+}
+
+fn freeze(nodes: &[NodeId]) {
+    cut(nodes);
+    site(|s| {
+        s.network
+            .frozen
+            .extend(nodes.iter().map(|node| (*node, s.log.now)))
+    });
+}
+
+fn trial(seed: u64, work: impl AsyncFnOnce(NodeId)) {
+    scenario(seed, async {
+        start().await;
+        operators::stand_by(MAIN, true).await.unwrap();
+        wait(3).await;
+        sleep(site(|s| s.up_to(1000))).await;
+        work(warm_standby().unwrap()).await;
+    });
+}
+
+#[test]
+fn the_standby_serves_within_half_of_the_node_timeout() {
+    for seed in 0..4 {
+        trial(seed, async |standby| {
+            freeze(&HOST);
+            if seed % 2 == 1 {
+                site(|s| s.elect(Duration::ZERO));
+                sleep(Duration::from_millis(500)).await;
+            }
+            sleep(Duration::from_millis(2500)).await;
+            assert_eq!((host(), moved()), (Some(standby), [1, 1, 0]), "seed {seed}");
+            wait(8).await;
+            agents::starts::connect("t1-main".to_owned()).await.unwrap();
+            assert_eq!(moved(), [1, 2, 0]);
+            assert!(warm_standby().is_some_and(|next| ![standby, AGENTS[0]].contains(&next)));
+        });
+    }
+}
+
+#[test]
+fn nothing_moves_early_without_every_witness() {
+    let faults: [(&str, fn()); 5] = [
+        ("the compute still writes", || cut(&[AGENTS[0]])),
+        ("most nodes are silent", || {
+            freeze(&[&HOST[..], &SAFEKEEPERS[1..2]].concat())
+        }),
+        ("another tenant's pageserver", || cut(&[PAGESERVERS[1]])),
+        ("slow nodes", || {
+            site(|s| s.network.slow = HOST.map(|node| (node, 20_000)).into())
+        }),
+        ("a stalled leader", || {
+            site(|s| s.group.stalled_until = s.log.now + Duration::from_millis(2500))
+        }),
+    ];
+    for (name, fault) in faults {
+        trial(1, async |_| {
+            fault();
+            sleep(Duration::from_millis(3500)).await;
+            assert_eq!(moved(), [0; 3], "{name}");
+        });
+    }
+}
+
+#[test]
+fn pauses_of_a_second_move_nothing() {
+    trial(1, async |standby| {
+        for _ in 0..10 {
+            freeze(&HOST);
+            wait(1).await;
+            site(|s| s.network.down.clear());
+            sleep(Duration::from_millis(4130)).await;
+        }
+        assert_eq!((moved(), warm_standby()), ([0; 3], Some(standby)));
+    });
+}
+
+#[test]
+fn a_drain_moves_the_primary_to_its_standby_and_the_standby_on() {
+    trial(1, async |first| {
+        operators::drain(first, true).await.unwrap();
+        wait(3).await;
+        let second = warm_standby().filter(|it| *it != first).unwrap();
+        operators::drain(first, false).await.unwrap();
+        operators::drain(AGENTS[0], true).await.unwrap();
+        wait(10).await;
+        assert_eq!((host(), warm_standby()), (Some(second), Some(first)));
+        operators::stand_by(MAIN, false).await.unwrap();
+        wait(1).await;
+        assert_eq!(warm_standby(), None);
+    });
+}
+
+#[test]
+fn a_pageserver_that_has_lost_its_shard_early_must_settle_again() {
+    trial(1, async |_| {
+        let condition = || site(|s| s.group.leader().core().nodes.condition(PAGESERVERS[0]));
+        wait(60).await;
+        assert_eq!(condition(), Condition::Steady);
+        cut(&[PAGESERVERS[0]]);
+        sleep(Duration::from_millis(2500)).await;
+        site(|s| s.network.down.clear());
+        wait(2).await;
+        assert_eq!((moved(), condition()), ([1, 0, 0], Condition::Up));
+    });
+}

@@ -1,0 +1,225 @@
+//! A token for its own branches.
+
+use std::process::Command;
+use std::thread;
+
+use lakebed_pgtest::{Installation, is_full_run, run};
+use lakebed_tests::deployment::Deployment;
+use postgres::{Client, NoTls};
+
+use super::neighbours::{self, in_sandbox};
+use super::{Token, assert_fails, https, settings, token};
+use crate::endpoints::{Hosted, value};
+
+const MAIN: &str = "acme-main";
+const APPLICATION: &str = "create role app login password 'production'; grant all on schema public to app;
+    create table orders as select 7 as id; alter table orders owner to app";
+const MAPPING: &str = "create extension postgres_fdw; create server home foreign data wrapper postgres_fdw;
+    grant usage on foreign server home to app; create user mapping for app server home options (user 'app', password 'production')";
+
+fn url(cluster: &Deployment, token: &Token, branch: &str) -> Result<String, String> {
+    Ok(token
+        .run(cluster, &format!("connection-string {branch}"))?
+        .trim()
+        .to_owned())
+}
+
+fn query(url: &str, statement: &str) -> Result<String, String> {
+    let mut client = Client::connect(url, NoTls).map_err(|error| format!("{error:?}"))?;
+    Ok(value(&mut client, statement))
+}
+
+/// A program that has the token and nothing else.
+fn job(cluster: &Deployment, token: &Token, program: &str) -> Command {
+    let lakebed = std::path::PathBuf::from(cluster.command(&[]).get_program());
+    let (own, postgres) = (
+        lakebed.parent().unwrap().display(),
+        cluster.settings.postgres.bin_dir.display(),
+    );
+    let mut job = Command::new(format!("{}/../{program}", env!("CARGO_MANIFEST_DIR")));
+    job.env("PATH", format!("{own}:{postgres}:/usr/bin:/bin"))
+        .env("LAKEBED_CONNECT", format!("lakebed://{}", cluster.address("c1")))
+        .env("LAKEBED_CREDENTIALS", super::only_ca(cluster, "job"))
+        .env("LAKEBED_TOKEN", &token.secret)
+        .env("PR_PARENT", "acme/main");
+    job
+}
+
+fn start() -> Hosted {
+    let mut settings = settings(1, 1);
+    settings.agent += "max_computes = 50\n";
+    let cluster = Hosted::on(Deployment::start(settings, &["s1", "p101", "g1", "a1"]));
+    cluster.sql(MAIN, APPLICATION);
+    cluster
+}
+
+#[test]
+fn a_branch_token_opens_only_its_own_branches() {
+    let cluster = start();
+    cluster.sql(MAIN, MAPPING);
+    let ci = token(
+        &cluster,
+        "ci --role branches --for acme/main --login app --branches 2 --computes 1 --branch-ttl 1d",
+    );
+    let other = token(&cluster, "other --role branches --for acme/main");
+    other.run(&cluster, "branch create theirs").unwrap();
+    assert_fails(url(&cluster, &other, "theirs"), "[agent.isolation]");
+    ci.run(&cluster, "branch create one").unwrap();
+    assert!(cluster.json(&["branch", "show", "acme/one"])[0]["expires"].is_string());
+
+    let first = url(&cluster, &ci, "one").unwrap();
+    query(&first, "alter role app password 'changed'; select 1").unwrap();
+    assert_eq!(url(&cluster, &ci, "one").unwrap(), first);
+    let secrets = "select count(umoptions) from pg_user_mappings";
+    assert_eq!(query(&first, secrets).unwrap(), "0");
+    assert_eq!(
+        query(&first, "update orders set id = 8 returning id").unwrap(),
+        "8"
+    );
+    assert_fails(
+        query(&first.replace("acme-one", MAIN), ""),
+        "password authentication failed",
+    );
+    assert_fails(
+        query(&cluster.url_at("g1", "acme-one"), ""),
+        "password authentication failed",
+    );
+
+    for command in [
+        "branch create two --from theirs",
+        "branch create two --at 0/1",
+        "branch create two --ttl 2d",
+        "branch reset theirs",
+        "branch reset main --from one",
+        "branch reset one --from theirs",
+        "branch reset one --keep-as old",
+        "branch reset one --keep-for 1h",
+        "branch delete theirs",
+        "branch delete main --keep-children",
+        "branch expire main --ttl 1h",
+        "branch expire one --ttl none",
+        "branch rename one two",
+        "branch protect one",
+        "branch activate one",
+        "endpoint password acme-one",
+        "endpoint update acme-one --local-disk none",
+    ] {
+        assert_fails(ci.run(&cluster, command), "permission denied");
+    }
+    let post = |path, body| https(&cluster, "c1", ("POST", path), &ci.curl(), body);
+    assert_eq!(post("/v1/endpoints/acme-one/login", None).1["connection"], first);
+    assert_eq!(post("/v1/endpoints/acme-theirs/login", None).0, 403);
+    assert_eq!(
+        post("/v1/tenants/acme/branches", Some(r#"{"name": "two"}"#)).0,
+        201
+    );
+    assert_fails(
+        ci.run(&cluster, "branch create three"),
+        "token has reached its limit",
+    );
+    assert_fails(url(&cluster, &ci, "two"), "limit on running computes");
+    assert_eq!(
+        ci.run(&cluster, "branch diff one --database postgres").unwrap(),
+        ""
+    );
+
+    // Not even a password that a reset would keep opens the new state before its credentials are removed.
+    let issued = cluster
+        .json(&["endpoint", "password", "acme-one", "--role", "app"])
+        .remove(0);
+    ci.run(&cluster, "branch reset one").unwrap();
+    assert_fails(
+        query(issued["connection"].as_str().unwrap(), ""),
+        "password authentication failed",
+    );
+
+    cluster.run(&["token", "revoke", &ci.id]);
+    assert_fails(
+        token(&cluster, "ci --role viewer --for acme").run(&cluster, "branch delete one"),
+        "permission denied",
+    );
+    let next = token(&cluster, "ci --role branches --for acme/main");
+    let second = url(&cluster, &next, "one").unwrap();
+    assert_ne!(second, first);
+    assert_eq!(
+        [secrets, "table orders"].map(|it| query(&second, it).unwrap()),
+        ["0", "7"]
+    );
+    assert_fails(
+        next.run(&cluster, "branch create three"),
+        "token has reached its limit",
+    );
+    cluster.run(&["branch", "protect", "acme/one"]);
+    cluster.run(&["branch", "protect", "acme/one", "--off"]);
+    cluster.run(&["branch", "reset", "acme/two", "--from", "theirs"]);
+    for taken in ["branch reset one", "branch delete two"] {
+        assert_fails(next.run(&cluster, taken), "permission denied");
+    }
+
+    // The token follows its parent, and not that branch's name.
+    cluster.run(&[
+        "restore",
+        "acme/main",
+        "--at",
+        &cluster.sql(MAIN, "select pg_current_wal_flush_lsn()"),
+    ]);
+    cluster.run(&["branch", "rename", "acme/main", "base"]);
+    cluster.run(&["branch", "create", "acme/main", "--from", "theirs"]);
+    assert_fails(next.run(&cluster, "branch create four"), "only from 'base'");
+    next.run(&cluster, "branch create four --from base --ttl 2m")
+        .unwrap();
+    assert_fails(next.run(&cluster, "branch expire four --ttl 1h"), "cannot extend");
+}
+
+#[test]
+fn a_superuser_gets_no_branch_whose_files_would_open_the_parent() {
+    in_sandbox(|first| {
+        let cluster = neighbours::start(Installation::newest(), first, 8);
+        cluster.sql(MAIN, APPLICATION);
+        let ci = token(&cluster, "ci --role branches --for acme/main");
+        ci.run(&cluster, "branch create one").unwrap();
+        let verifiers = "select count(rolpassword) from pg_authid where rolname = 'app'";
+        assert_eq!(
+            query(&url(&cluster, &ci, "one").unwrap(), verifiers).unwrap(),
+            "0"
+        );
+        for (secret, refusal) in [
+            (MAPPING, "foreign server home"),
+            (
+                "set password_encryption = md5; alter role app password 'production'",
+                "MD5 password for role app",
+            ),
+        ] {
+            cluster.sql(MAIN, secret);
+            ci.run(&cluster, "branch reset one").unwrap();
+            assert_fails(url(&cluster, &ci, "one"), refusal);
+        }
+    });
+}
+
+#[test]
+fn jobs_with_that_token_alone_leave_production_undisturbed() {
+    let cluster = start();
+    let ci = token(&cluster, "ci --role branches --for acme/main --login app");
+    run(&mut job(&cluster, &ci, "tests/ci-steps"));
+
+    let migrate = r#"psql -X "$DATABASE_URL" -c 'alter table orders add note text'"#;
+    let spawn = |number: u32| {
+        let [mut update, mut delete] = [(); 2].map(|()| job(&cluster, &ci, "deploy/pull-request-branch"));
+        update.args(["update", &number.to_string(), "sh", "-c", migrate]);
+        move || {
+            for _ in 0..2 {
+                let diff = run(&mut update);
+                assert!(diff.contains("+    note text"), "{diff}");
+            }
+            run(delete.args(["delete", &number.to_string()]));
+        }
+    };
+    let jobs: Vec<_> = (0..if is_full_run() { 20 } else { 2 }).map(spawn).collect();
+    let jobs: Vec<_> = jobs.into_iter().map(thread::spawn).collect();
+    while !jobs.iter().all(thread::JoinHandle::is_finished) {
+        cluster.sql(MAIN, "update orders set id = id + 1; select pg_sleep(0.5)");
+    }
+    jobs.into_iter().for_each(|job| job.join().unwrap());
+    assert_eq!(cluster.json(&["branch", "list", "--tenant", "acme"]).len(), 1);
+}
