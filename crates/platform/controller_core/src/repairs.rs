@@ -49,6 +49,17 @@ impl Repairs {
         }
         drop(observed);
         let core = core();
+        // A needless move would delay the start that follows an early failover.
+        if core
+            .nodes
+            .unresponsive
+            .iter()
+            .any(|node| !conditions.of(*node).is_down())
+        {
+            repairs
+                .commands
+                .retain(|command| moves(command).iter().all(|it| conditions.of(it.from).is_down()));
+        }
         if is_automatic {
             repairs.add(
                 crate::standby::fail_over(&core, state, conditions),

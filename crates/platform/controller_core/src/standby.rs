@@ -17,6 +17,7 @@ use lakebed_types::TenantId;
 use crate::Leader;
 use crate::endpoints::{self, Step, minimum};
 use crate::health::Fitness;
+use crate::peers::Peers;
 use crate::platforms::fit;
 
 /// How long every witness must have heard nothing.
@@ -108,7 +109,7 @@ pub fn plan(core: &mut Leader, state: &State, tables: &Tables) -> Round {
     for node in Vec::from_iter(
         nodes
             .unresponsive
-            .extract_if(.., |node| nodes.peers.silence(node) < SILENCE),
+            .extract_if(.., |node| !is_silent(&nodes.peers, node)),
     ) {
         // Otherwise its shards would return at once.
         nodes.peers.count_outage(&node);
@@ -150,7 +151,9 @@ pub fn plan(core: &mut Leader, state: &State, tables: &Tables) -> Round {
         for shard in &found.tenant.1.shards {
             let address = state.address(shard.node);
             round.probes.extend(address.map(str::to_owned));
-            if core.nodes.silence(shard.node) >= SILENCE && address.is_some_and(|it| ignores_probes(core, it))
+            if is_silent(&core.nodes.peers, &shard.node)
+                && address
+                    .is_some_and(|it| ignores_probes(core, it, patience(&core.nodes.peers, &shard.node)))
             {
                 core.nodes.unresponsive.insert(shard.node);
                 round.needs_repair |= !core.nodes.condition(shard.node).is_down();
@@ -166,21 +169,32 @@ pub fn plan(core: &mut Leader, state: &State, tables: &Tables) -> Round {
     round
 }
 
-fn ignores_probes(core: &Leader, address: &str) -> bool {
+/// A process that this leader has never heard from may have been silent during the election too.
+fn patience<K: Ord + Clone, V>(peers: &Peers<K, V>, key: &K) -> Duration {
+    peers.get(key).map_or(SILENCE / 2, |_| SILENCE)
+}
+
+fn is_silent<K: Ord + Clone, V>(peers: &Peers<K, V>, key: &K) -> bool {
+    peers.silence(key) >= patience(peers, key)
+}
+
+fn ignores_probes(core: &Leader, address: &str, patience: Duration) -> bool {
     core.standbys
         .responses
         .get(address)
-        .is_some_and(|last| core.agents.peers.now() - *last >= SILENCE)
+        .is_some_and(|last| core.agents.peers.now() - *last >= patience)
 }
 
 /// A new leader has no address to probe, so it relies on the safekeepers.
 fn is_suspect(core: &Leader, found: Located<'_>) -> bool {
     found.endpoint.agent.as_ref().is_some_and(|owner| {
-        core.agents.peers.silence(owner) >= SILENCE
+        is_silent(&core.agents.peers, owner)
             && core
                 .agents
                 .address(owner)
-                .map_or(core.agents.peers.is_awaited(owner), |it| ignores_probes(core, it))
+                .map_or(core.agents.peers.is_awaited(owner), |it| {
+                    ignores_probes(core, it, SILENCE)
+                })
     })
 }
 
@@ -229,8 +243,13 @@ fn choose(core: &Leader, found: Located<'_>, present: Option<&Name>) -> Option<N
 }
 
 /// Moves an endpoint whose compute a quorum has missed for [`SILENCE`], unless its agent has reappeared.
-pub fn take_over(core: &mut Leader, found: Located<'_>) -> Option<EndpointChange> {
-    let agent = best(core, found).filter(|_| is_suspect(core, found))?;
+pub fn take_over(core: &mut Leader, tables: &Tables, found: Located<'_>) -> Option<EndpointChange> {
+    let standby = tables.policies().standby(found.timeline.0);
+    standby.inspect(|agent| core.agents.stand_by(agent, found.name.as_str(), minimum(found)));
+    // A new leader may have heard from a cold agent first.
+    let is_awaited =
+        |agent: &Name| core.agents.peers.is_awaited(agent) && core.agents.peers.silence(agent) < SILENCE;
+    let agent = best(core, found).filter(|_| is_suspect(core, found) && !standby.is_some_and(is_awaited))?;
     match endpoints::assign(&mut core.agents, found, agent, true) {
         Step::Assign(change) => Some(*change),
         _ => None,
@@ -244,12 +263,12 @@ pub(crate) fn fail_over(core: &Leader, state: &State, conditions: &Conditions) -
             .unresponsive
             .iter()
             .copied()
-            .filter(|it| !conditions.of(*it).is_down() && core.nodes.silence(*it) >= SILENCE),
+            .filter(|it| !conditions.of(*it).is_down() && is_silent(&core.nodes.peers, it)),
     );
     let (mut conditions, mut spares) = (conditions.clone(), BTreeSet::new());
     for (node, condition) in &mut conditions.0 {
         // So nothing moves if most nodes have fallen silent.
-        if core.nodes.silence(*node) >= SILENCE {
+        if is_silent(&core.nodes.peers, node) {
             *condition = Condition::Down;
         }
         spares.extend((*condition <= Condition::Up).then_some(*node));

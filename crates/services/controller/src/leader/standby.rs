@@ -125,9 +125,13 @@ async fn take_over(controller: &Controller, name: &str) -> Option<()> {
         .await
         .ok()?
         .then_some(())?;
-    let change = controller.decide(|core, state| {
+    let change = decide(controller, |core, state, tables| {
         let found = core.index.find(state, name).ok();
-        standby::take_over(core, found.filter(|it| it.endpoint.generation == generation)?)
+        standby::take_over(
+            core,
+            tables,
+            found.filter(|it| it.endpoint.generation == generation)?,
+        )
     })?;
     (super::takeovers::assign(controller, change).await.ok()? == Outcome::Applied).then_some(())?;
     let info = describe(controller, name)?;

@@ -61,7 +61,6 @@ fn the_standby_serves_within_half_of_the_node_timeout() {
             freeze(&HOST);
             if seed % 2 == 1 {
                 site(|s| s.elect(Duration::ZERO));
-                sleep(Duration::from_millis(500)).await;
             }
             sleep(Duration::from_millis(2500)).await;
             assert_eq!((host(), moved()), (Some(standby), [1, 1, 0]), "seed {seed}");
