@@ -161,7 +161,18 @@ async fn a_migration_stops_the_way_back_at_its_place_or_is_refused() {
         let resume = repetition(&messages(&branch, SWAP), SWAP);
         assert!(is_early(&resume), "an earlier commit is not applied");
         assert!(refresh().contains("cannot use relation"));
+        let careless = |resume: &str| {
+            origin.sql(&format!(
+                "\\set ON_ERROR_STOP off\n\\set ON_ERROR_ROLLBACK on\n{resume}"
+            ))
+        };
+        careless(&resume.replace("1..600", "1..5"));
         origin.sql(&format!("rollback prepared 'held'; {resume}"));
+        careless(&resume);
+        assert!(
+            messages(&origin, &format!("reset role; {resume}"))
+                .contains("ERROR:  this migration has been repeated")
+        );
         assert_eq!(origin.sql(ROWS), branch.sql(ROWS));
 
         let backfill = |column| {

@@ -106,7 +106,7 @@ begin
             notes := notes || jsonb_build_object('barrier', settings, 'warned', true);
             raise warning 'the way back to the old source waits before this transaction, at %', barrier
                 using detail = format('The first such change is %s. Postpone constraints that need this transaction''s rows, and keep the interim names of new tables until it has passed.', subject),
-                    hint = 'Run this on the old source: ' || format({repeat}, barrier, settings);
+                    hint = 'If it commits, run this on the old source: ' || format({repeat}, barrier, settings);
         end if;
     end if;
 end;
