@@ -21,6 +21,8 @@ pub const TOO_MANY_COMPUTES: Rejection = Rejection::Invalid(
     "the branches of this token have reached their limit on running computes; delete one, or wait until one is suspended",
 );
 
+/// A tenant with this many owners forgets the unused ones.
+const MAX_REMEMBERED: usize = 1000;
 /// The TTL of the copy of a parent with which a branch is compared.
 pub const COPY_TTL_SECONDS: u64 = 120;
 
@@ -80,6 +82,10 @@ struct Row {
 }
 
 impl Row {
+    fn is_needed(&self) -> bool {
+        !self.tokens.is_empty() || !self.timelines.is_empty()
+    }
+
     fn branches<'a>(
         &'a self,
         state: &'a State,
@@ -93,7 +99,7 @@ impl Row {
     }
 }
 
-/// A row for each owner that has a valid token or a timeline.
+/// A row for each owner that has a valid token or a timeline. Others keep their terms, so that a new token gets no more rights.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Owners(BTreeMap<TenantId, BTreeMap<Name, Row>>);
 
@@ -184,6 +190,9 @@ impl Owners {
             .map(|row| (row.tokens, row.timelines))
             .unwrap_or_default();
         tokens.insert(id);
+        if rows.len() >= MAX_REMEMBERED {
+            rows.retain(|_, row| row.is_needed());
+        }
         rows.insert(
             owner,
             Row {
@@ -257,7 +266,7 @@ impl Owners {
                     .retain(|id| issued(id).is_some_and(|token| !token.revoked));
                 row.timelines
                     .retain(|id| state.timeline(*tenant, *id).is_some_and(|it| !it.protected));
-                !row.tokens.is_empty() || !row.timelines.is_empty()
+                row.is_needed() || state.timeline(*tenant, row.terms.parent).is_some()
             });
             !rows.is_empty() && state.tenants.contains_key(tenant)
         });

@@ -156,6 +156,11 @@ fn a_branch_token_opens_only_its_own_branches() {
         assert_fails(next.run(&cluster, taken), "permission denied");
     }
 
+    cluster.refuses(
+        &["branch", "reset", "acme/main", "--from", "theirs"],
+        "belongs to the token other",
+    );
+
     // The token follows its parent, and not that branch's name.
     cluster.run(&[
         "restore",
@@ -200,7 +205,10 @@ fn a_superuser_gets_no_branch_whose_files_would_open_the_parent() {
 #[test]
 fn jobs_with_that_token_alone_leave_production_undisturbed() {
     let cluster = start();
-    let ci = token(&cluster, "ci --role branches --for acme/main --login app");
+    // Its successor has the same login, although no branch is left to share.
+    let first = token(&cluster, "ci --role branches --for acme/main --login app");
+    cluster.run(&["token", "revoke", &first.id]);
+    let ci = token(&cluster, "ci --role branches --for acme/main");
     run(&mut job(&cluster, &ci, "tests/ci-steps"));
 
     let migrate = r#"psql -X "$DATABASE_URL" -c 'alter table orders add note text'"#;

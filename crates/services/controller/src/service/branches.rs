@@ -298,7 +298,7 @@ pub fn expires(ttl_seconds: u64) -> Option<i64> {
     (ttl_seconds != 0).then(|| unix_micros().saturating_add(micros))
 }
 
-/// As [`create_branch`], with a warning if it is made from the head of a follower that is not current.
+/// As [`create_branch`], with a warning if it is made from a token's branch, or from the head of a follower that is not current.
 pub async fn create_and_warn(
     controller: &Controller,
     owner: Option<Owner>,
@@ -314,16 +314,15 @@ pub async fn create_and_warn(
     let created = create_branch(controller, owner.map(|it| it.name), request).await?;
     let source = || {
         let state = controller.raft.state();
-        state
-            .find_tenant(&created.tenant_name)?
-            .1
-            .branches
-            .get(&from.ok()?)
-            .copied()
+        let (id, tenant) = state.find_tenant(&created.tenant_name)?;
+        Some((id, *tenant.branches.get(&from.ok()?)?))
     };
-    let warning = match source().filter(|_| is_at_head) {
-        Some(source) => crate::followers::freshness::warning(controller, source).await,
-        None => None,
-    };
-    Ok(crate::notices::respond(created, warning))
+    let mut warnings = Vec::new();
+    if let Some((tenant, source)) = source() {
+        warnings.extend(super::owners::exposure(controller, tenant, source));
+        if is_at_head {
+            warnings.extend(crate::followers::freshness::warning(controller, source).await);
+        }
+    }
+    Ok(crate::notices::respond(created, warnings))
 }

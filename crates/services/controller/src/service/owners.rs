@@ -8,6 +8,7 @@ use lakebed_controller_core::inheritance::options_of;
 use lakebed_controller_core::limits::Occasion;
 use lakebed_placement::Name;
 use lakebed_placement::owners::{Terms, is_copy};
+use lakebed_placement::records::BranchRef;
 use lakebed_placement::replicated::TableChange;
 use lakebed_proto::access::{MANAGERS, Rpc};
 use lakebed_proto::convert;
@@ -156,6 +157,28 @@ impl Owner {
             request.ttl_seconds = self.terms.ttl_seconds;
         }
         self.check_ttl(Some(request.ttl_seconds))
+    }
+}
+
+/// A warning, if a token knows a password of this timeline, and thus of whatever is made from it.
+pub fn exposure(controller: &Controller, tenant: TenantId, source: TimelineId) -> Option<String> {
+    let tables = controller.raft.tables();
+    let (owner, terms) = tables.owners().of(tenant, source)?;
+    Some(format!(
+        "the source belongs to the token {owner}, which may know its password for role {:?}",
+        terms.login
+    ))
+}
+
+/// Refuses to put a token's data and password behind the connection string of another branch.
+pub fn check_replacement(controller: &Controller, branch: &BranchRef, source: TimelineId) -> Result<()> {
+    match exposure(controller, branch.tenant, source) {
+        Some(text) if exposure(controller, branch.tenant, branch.timeline).is_none() => {
+            Err(Status::failed_precondition(format!(
+                "{text}; protect the source and change that password first"
+            )))
+        }
+        _ => Ok(()),
     }
 }
 

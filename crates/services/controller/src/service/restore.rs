@@ -113,6 +113,7 @@ pub(super) async fn plan_reset(
     let source = Log::of(controller)
         .look(|state| reset_source(state, &branch, &request.from))
         .await?;
+    super::owners::check_replacement(controller, &branch, source)?;
     let warning = crate::followers::freshness::warning(controller, source).await;
     let mut new = replacement(controller, &branch, (source, At::Head), &request.keep_as).await?;
     (new.settings_from, new.discard) = (source, request.keep_as.is_empty());
