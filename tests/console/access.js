@@ -106,7 +106,7 @@ async function setsSizeAndStandby(page) {
   await page.getByLabel("Standby").uncheck();
   await confirm(page, "Save", { Size: "", "Local disk limit": "" });
   const { size, cpus, local_disk_bytes, standby } = await api(page, "GET", "/endpoints/acme-main");
-  assert.deepEqual([size, cpus, local_disk_bytes, standby], [null, null, null, null]);
+  assert.deepEqual([size, cpus, local_disk_bytes, standby], [null, null, null, false]);
 }
 
 async function managesATenant(page) {

@@ -82,12 +82,12 @@ fn run(cluster: &Hosted, database: &str, statements: &str) -> String {
 fn wait_until_warm(cluster: &Hosted) -> String {
     wait_until("a warm standby", || {
         let endpoint = cluster.show(MAIN);
-        let standby = &endpoint["standby"];
+        let standby = &endpoint["standby_status"];
         standby["state"] == "warm"
             && standby["agent"] != endpoint["agent"]
             && standby["cached_bytes"].as_u64() > Some(PAGES * 8192)
     });
-    cluster.show(MAIN)["standby"]["agent"]
+    cluster.show(MAIN)["standby_status"]["agent"]
         .as_str()
         .unwrap()
         .to_owned()
@@ -211,7 +211,11 @@ fn fail_over_and_back(postgres: Installation, first_user: u32) {
     // One of them is the warmer's source.
     for safekeeper in ["s1", "s2", "s3"] {
         cluster.process(safekeeper).pause();
-        let cached = || cluster.show(MAIN)["standby"]["cached_bytes"].as_u64().unwrap();
+        let cached = || {
+            cluster.show(MAIN)["standby_status"]["cached_bytes"]
+                .as_u64()
+                .unwrap()
+        };
         let before = cached();
         run(
             &cluster,

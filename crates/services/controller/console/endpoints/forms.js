@@ -76,7 +76,7 @@ export function editEndpoint(endpoint) {
       admin_role: values.admin_role,
       allowed_networks: values.networks?.split(/[\s,]+/).filter(Boolean),
     };
-    const body = edits({ ...endpoint, standby: Boolean(endpoint.standby) }, wanted);
+    const body = edits(endpoint, wanted);
     if (!body) return;
     await change("PATCH", path`/endpoints/${endpoint.name}`, { body });
     toast(`Changed ${endpoint.name}`);
@@ -113,7 +113,7 @@ export function editEndpoint(endpoint) {
     ),
     field("Allowed networks", networks, "CIDR blocks, separated by commas."),
     endpoint.mode === "primary" &&
-      checkbox("standby", "Standby: always on, with a warm cache on another agent", Boolean(endpoint.standby)),
+      checkbox("standby", "Standby: always on, with a warm cache on another agent", endpoint.standby),
   );
 }
 

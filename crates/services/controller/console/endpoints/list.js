@@ -89,7 +89,7 @@ function item(endpoint, mayManage) {
         {},
         h("div", { class: "line" }, h("strong", {}, name), badge(mode), endpointStatus(endpoint)),
         h("p", { class: "hint" }, figures),
-        endpoint.standby && standbyLine(endpoint.standby),
+        endpoint.standby_status && standbyLine(endpoint.standby_status),
       ),
       mayManage && h("div", { class: "tools" }, controls),
     ),

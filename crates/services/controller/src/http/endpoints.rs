@@ -61,8 +61,8 @@ pub struct Endpoint {
     #[serde(flatten)]
     #[schema(inline)]
     policy: PolicyView,
-    /// Null unless that option is on.
-    standby: Option<Standby>,
+    /// Null without a standby.
+    standby_status: Option<Standby>,
     agent: Option<String>,
     /// `suspended`, `starting`, `running`, `failed`, or `unknown` if its agent does not respond.
     state: String,
@@ -129,7 +129,7 @@ impl Endpoint {
             .lines()
             .into_iter()
             .chain(self.policy.lines())
-            .chain(self.standby.iter().map(|it| ("standby", it.text())))
+            .chain(self.standby_status.iter().map(|it| ("standby", it.text())))
             .collect()
     }
 
@@ -152,7 +152,7 @@ impl Endpoint {
             read_only_connection: read_only(false),
             pooled_read_only_connection: read_only(true),
             reader_of: values::text(known.reader_of),
-            standby: known.standby.map(Standby::new),
+            standby_status: known.standby.map(Standby::new),
             policy: PolicyView::new(known.policy.unwrap_or_default(), &options),
             connection: connection_string(&info, admin),
             pooled_connection: connection_string(

@@ -63,6 +63,7 @@ pub struct PolicyView {
     /// Such as `2x8GiB`, if Postgres settings are derived from both limits.
     size: Option<String>,
     auto_move: bool,
+    standby: bool,
     local_disk_bytes: Option<u64>,
     /// Null if a hung compute is not replaced.
     hang_timeout_seconds: Option<u64>,
@@ -80,6 +81,7 @@ impl PolicyView {
         PolicyView {
             size: (policy.sized && size.cpu_millis != 0 && size.memory_bytes != 0).then(|| size.to_string()),
             auto_move: policy.auto_move,
+            standby: policy.standby,
             local_disk_bytes: (policy.local_disk_bytes != 0).then_some(policy.local_disk_bytes),
             hang_timeout_seconds: policy.hang_timeout().map(|time| time.as_secs()),
             readers: policy.readers,

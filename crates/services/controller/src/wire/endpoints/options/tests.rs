@@ -129,18 +129,18 @@ fn a_change_keeps_the_rest_and_refuses_what_cannot_work() {
 fn whole_policy() -> Value {
     json!({
         "size": "0.5x2GiB", "auto_move": true, "local_disk_bytes": 1 << 30,
-        "hang_timeout_seconds": 8, "readers": 2, "max_lag_seconds": 5,
+        "hang_timeout_seconds": 8, "readers": 2, "max_lag_seconds": 5, "standby": true,
     })
 }
 
 #[test]
 fn a_policy_is_set_by_flags_or_json_and_shown_again() {
-    let set = "--size 0.5 --auto-move on --local-disk 1GiB --hang-timeout 8s --readers 2 --max-lag 5s";
-    let remove =
-        "--size none --auto-move off --local-disk none --hang-timeout none --readers 0 --max-lag none";
+    let set =
+        "--size 0.5 --auto-move on --local-disk 1GiB --hang-timeout 8s --readers 2 --max-lag 5s --standby on";
+    let remove = "--size none --auto-move off --local-disk none --hang-timeout none --readers 0 --max-lag none --standby off";
     let none = json!({
         "size": null, "auto_move": false, "local_disk_bytes": null,
-        "hang_timeout_seconds": null, "readers": 0, "max_lag_seconds": null,
+        "hang_timeout_seconds": null, "readers": 0, "max_lag_seconds": null, "standby": false,
     });
     let apply = |(options, stored), mut given: EndpointOptions| {
         let stored = policy::changed(stored, given.take_policy().ok()?).ok()?;
