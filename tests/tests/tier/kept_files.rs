@@ -403,7 +403,7 @@ fn logs_outlast_a_deletion_but_not_a_purge() {
 
 #[test]
 fn a_killed_postmaster_leaves_no_shared_memory() {
-    for postgres in [Installation::default_15(), Installation::newest()] {
+    for postgres in Installation::newest().or_all_majors() {
         let cluster = Deployment::start(
             Settings {
                 postgres,

@@ -119,7 +119,7 @@ void _PG_init(void) { pthread_atfork(0, 0, delay); }
 
 #[test]
 fn a_failed_start_is_explained_although_the_logging_collector_starts_late() {
-    for postgres in Installation::tested_majors() {
+    for postgres in Installation::newest().or_all_majors() {
         let tier = Tier::start(&Shape {
             safekeepers: 1,
             shards: 1,

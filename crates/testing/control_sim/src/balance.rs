@@ -11,7 +11,13 @@ use lakebed_types::{NodeId, TenantId, TimelineId};
 const SAFEKEEPER: NodeId = NodeId(9999);
 
 fn seeds() -> std::ops::Range<u64> {
-    let range = std::env::var("LAKEBED_BALANCE_SEEDS").unwrap_or("0..2".to_owned());
+    // Odd seeds have a silent pageserver.
+    let usual = if crate::tests::is_full_run() {
+        "0..2"
+    } else {
+        "1..2"
+    };
+    let range = std::env::var("LAKEBED_BALANCE_SEEDS").unwrap_or(usual.to_owned());
     let (first, end) = range.split_once("..").expect("a range such as 0..100");
     first.parse().unwrap()..end.parse().unwrap()
 }

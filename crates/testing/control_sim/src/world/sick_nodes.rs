@@ -142,6 +142,10 @@ fn service_returns_in_every_cell_and_only_the_sick_node_loses_work() {
             ("link to the controllers", vec![], None),
             ("processor", vec![Incoming(node), Outgoing(node)], None),
         ] {
+            // These two combine the faults of other cells.
+            if !is_full_run() && matches!(cell, "name resolution" | "processor") {
+                continue;
+            }
             let context = format!("{}: {cell}", sickness::process(node));
             trial(async {
                 if node == LEADER && (resource.is_none() || cell == "disk") {

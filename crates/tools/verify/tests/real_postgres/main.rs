@@ -466,7 +466,7 @@ fn refusals(whole: &Request, archive: &Path, end: Lsn) {
 /// GiST's redo of DELETE sets a flag that the server does not set: stock recovery fails its own check of these images.
 #[test]
 fn a_difference_that_stock_recovery_has_too_is_counted_and_not_a_mismatch() {
-    Installation::each(|installation| {
+    Installation::default_15().or_each(|installation| {
         let mut primary = Cluster::init_with(installation, &InitOptions::default());
         let base = primary.copy();
         primary.start(&[
