@@ -449,6 +449,16 @@ impl Agents {
             && !self.drains.contains(agent)
     }
 
+    /// Of the agents that only their silence keeps from an endpoint, the one that was heard last.
+    pub(crate) fn silent_with_room(&self, endpoint: &str, minimum: Resources) -> Option<&Name> {
+        let silent = self.peers.iter().filter(|(name, agent)| {
+            !self.peers.is_fresh(name) && agent.can_take(endpoint, minimum) && !self.drains.contains(name)
+        });
+        silent
+            .map(|(name, _)| name)
+            .min_by_key(|name| self.peers.silence(name))
+    }
+
     /// Whether `agent` is in the zone of any of `others`.
     pub(crate) fn shares_zone(&self, agent: &Name, others: &[&Name]) -> bool {
         let zone = |name: &Name| self.peers.get(name).map(|known| &known.info.zone);

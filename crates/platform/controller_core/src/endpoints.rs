@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use lakebed_placement::endpoint::{EndpointChange, Located, Mode};
 use lakebed_placement::takeovers::Assignment;
-use lakebed_placement::{Name, State, TimelineState};
+use lakebed_placement::{Condition, Name, State, TimelineState};
 use lakebed_proto::reason::{Heartbeat, Reason};
 use lakebed_proto::resources::Resources;
 use lakebed_proto::v1;
@@ -33,7 +33,7 @@ const MAX_HOSTS: usize = 3;
 pub enum Step {
     /// The endpoint has one.
     Done,
-    /// Wait for the first heartbeats, which takes at most the node timeout.
+    /// Wait for heartbeats that are late, for at most six times the node timeout.
     Wait,
     /// Propose this.
     Assign(Box<EndpointChange>),
@@ -71,10 +71,14 @@ pub fn place(core: &mut Leader, found: Located<'_>) -> Result<Step, Status> {
     };
     let agents = &mut core.agents;
     let take_over = owner.is_some_and(|agent| agents.needs_fencing(agent, name));
-    match chosen {
-        Some(agent) => Ok(assign(agents, found, agent, take_over)),
-        None if agents.is_new() => Ok(Step::Wait),
-        None if agents
+    if let Some(agent) = chosen {
+        return Ok(assign(agents, found, agent, take_over));
+    }
+    match agents.silent_with_room(name, minimum) {
+        _ if agents.is_new() => Ok(Step::Wait),
+        // Its host, or the leader's, may only be overloaded.
+        Some(agent) if agents.peers.condition(agent) < Condition::LongDown => Ok(Step::Wait),
+        _ if agents
             .drains
             .names()
             .any(|agent| agents.can_serve(agent, name, minimum)) =>
@@ -83,6 +87,9 @@ pub fn place(core: &mut Leader, found: Located<'_>) -> Result<Step, Status> {
                 "only a drained agent has room for endpoint {name}: start another agent, or run `lakebed node drain --undo`"
             )))
         }
+        Some(agent) => Err(Status::unavailable(format!(
+            "no agent is running that has room for endpoint {name}: agent {agent} sends no heartbeats; see `lakebed status`"
+        ))),
         None if agents.choose(&[], name, Resources::NONE, |_| ()).is_some() => {
             Err(Status::unavailable(format!(
                 "no agent has room for endpoint {name}, whose minimum is {minimum}: lower it, or start another agent"

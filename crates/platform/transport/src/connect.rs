@@ -17,6 +17,8 @@ use crate::socket::Socket;
 
 /// How long a connection may take.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The same for gRPC over TLS, if the peer's host responds. Keep-alive gives a slow process as long.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Largest HTTP/2 frame that we accept: pages and WAL come in few large frames instead of many of 16 KiB.
 pub(crate) const MAX_FRAME_BYTES: u32 = 1 << 20;
 /// Flow-control window: bytes in flight on a connection.
@@ -64,7 +66,12 @@ fn open(endpoint: Endpoint, address: &str) -> BoxFuture<'static, Result<Channel,
     let connector = Connector::of_process(address);
     Box::pin(async move {
         match connector {
-            Some(connector) => endpoint.connect_with_connector(connector).await,
+            Some(connector) => {
+                endpoint
+                    .connect_timeout(HANDSHAKE_TIMEOUT)
+                    .connect_with_connector(connector)
+                    .await
+            }
             None => endpoint.connect().await,
         }
     })
@@ -76,7 +83,9 @@ fn open(endpoint: Endpoint, address: &str) -> BoxFuture<'static, Result<Channel,
 /// The address is not one.
 pub fn connect_lazy(address: &str) -> Result<Channel, Error> {
     Ok(match Connector::of_process(address) {
-        Some(connector) => endpoint(address)?.connect_with_connector_lazy(connector),
+        Some(connector) => endpoint(address)?
+            .connect_timeout(HANDSHAKE_TIMEOUT)
+            .connect_with_connector_lazy(connector),
         None => endpoint(address)?.connect_lazy(),
     })
 }
@@ -107,7 +116,9 @@ impl Security {
             address: address.to_owned(),
             on_behalf_of: None,
         };
-        Ok(endpoint(address)?.connect_with_connector_lazy(connector))
+        Ok(endpoint(address)?
+            .connect_timeout(HANDSHAKE_TIMEOUT)
+            .connect_with_connector_lazy(connector))
     }
 }
 
@@ -148,7 +159,12 @@ impl tower::Service<Uri> for Connector {
             address,
             on_behalf_of,
         } = self.clone();
-        Box::pin(async move { security.open(&address, on_behalf_of).await.map(TokioIo::new) })
+        Box::pin(async move {
+            security
+                .open_within(&address, on_behalf_of, HANDSHAKE_TIMEOUT)
+                .await
+                .map(TokioIo::new)
+        })
     }
 }
 

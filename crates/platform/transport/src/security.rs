@@ -285,6 +285,15 @@ impl Security {
     /// # Errors
     /// Nobody answers in time, or the daemon's certificate is not valid for that host.
     pub async fn open(&self, address: &str, on_behalf_of: Option<Caller>) -> io::Result<Socket> {
+        self.open_within(address, on_behalf_of, CONNECT_TIMEOUT).await
+    }
+
+    pub(crate) async fn open_within(
+        &self,
+        address: &str,
+        on_behalf_of: Option<Caller>,
+        handshake_limit: Duration,
+    ) -> io::Result<Socket> {
         let configs = self.configs();
         let is_own = self.own_address.get().is_some_and(|own| own == address);
         let name = match configs
@@ -299,7 +308,7 @@ impl Security {
         let tcp = stream::connect(address).await?;
         let peer = Peer::server(tcp.peer_addr()?);
         let handshake = TlsConnector::from(configs.client.clone()).connect(name, Tcp::new(tcp));
-        let handshake = tokio::time::timeout(CONNECT_TIMEOUT, handshake).await?;
+        let handshake = tokio::time::timeout(handshake_limit, handshake).await?;
         let mut tls = handshake.map_err(|error| {
             let hint = match error.get_ref().and_then(|error| error.downcast_ref()) {
                 Some(rustls::Error::InvalidCertificate(_)) => {

@@ -382,11 +382,9 @@ impl Agent {
         slot: &Arc<Slot>,
         by_hand: Option<Wanted>,
     ) -> Result<Arc<Run>, Status> {
+        let stopping = || Status::failed_precondition(format!("agent {} is stopping", self.info.name));
         if self.stopping.is_cancelled() {
-            return Err(Status::failed_precondition(format!(
-                "agent {} is stopping",
-                self.info.name
-            )));
+            return Err(stopping());
         }
         if let Some(run) = slot.run() {
             return Ok(run);
@@ -397,9 +395,16 @@ impl Agent {
         let by_hand = by_hand.or_else(|| lock(&slot.state).paused.clone());
         let may_move = by_hand.is_none() && !lock(&slot.state).platform.is_adopting();
         let started = async {
-            let endpoint = self.claim(name).await?;
-            lock(&slot.state).succession.admit(&endpoint)?;
-            self.write_credentials(&endpoint.name).await?;
+            let admission = async {
+                let endpoint = self.claim(name).await?;
+                lock(&slot.state).succession.admit(&endpoint)?;
+                self.write_credentials(&endpoint.name).await.map(|()| endpoint)
+            };
+            let endpoint = self
+                .stopping
+                .run_until_cancelled(Box::pin(admission))
+                .await
+                .ok_or_else(stopping)??;
             lock(&slot.state).starting = true;
             let target = Target::new(&endpoint.tenant_name, &endpoint.branch);
             let start = async {

@@ -154,7 +154,9 @@ impl Endpoint {
                 "the controllers cannot place it: {}",
                 cause(&status)
             ))),
-            Err(_) => Err(Failure::Transient("no controller answers".to_owned())),
+            Err(_) => Err(Failure::Transient(
+                "no controller answers, or they wait for a silent agent".to_owned(),
+            )),
         };
         let mut state = lock(&self.state);
         match &answer {

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use anyhow::Context;
 use lakebed_fs::atomic;
-use lakebed_proto::v1;
 use lakebed_transport::Security;
 use lakebed_transport::security::{CA_FILE, TOKEN_FILE};
 use tonic::Status;
@@ -47,14 +46,7 @@ impl Agent {
         ) else {
             return Ok(());
         };
-        let request = v1::GetComputeTokenRequest {
-            endpoint: endpoint.to_owned(),
-        };
-        let token = self
-            .controllers
-            .call(async |mut client| client.get_compute_token(request).await)
-            .await?
-            .token;
+        let token = self.controllers.compute_token(endpoint).await?;
         let written = tokio::task::block_in_place(|| {
             // The parent keeps everybody else out. The compute opens its directory while it is still root.
             DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;

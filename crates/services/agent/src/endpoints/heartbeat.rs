@@ -50,7 +50,7 @@ impl Agent {
         };
         let mut request = heartbeat.encode();
         cgroup::capacity().write_capacity(request.metadata_mut());
-        self.controllers.register(request).await
+        self.controllers.register(request, self.trouble().is_some()).await
     }
 
     pub(super) async fn say_goodbye(&self, running: Heartbeat) {

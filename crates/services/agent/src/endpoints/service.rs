@@ -123,9 +123,9 @@ impl Agent {
             Some((of, verifier))
                 if self
                     .controllers
-                    .resolve(name)
+                    .resolve_quickly(name)
                     .await
-                    .is_ok_and(|now| (now.id, now.generation) == of) =>
+                    .is_some_and(|now| (now.id, now.generation) == of) =>
             {
                 verifier
             }

@@ -15,8 +15,8 @@ use super::TICK;
 use crate::controller::Controller;
 use crate::wire::endpoints as wire;
 
-/// Pause while a new leader waits for the first heartbeats.
-const POLL: Duration = Duration::from_millis(20);
+/// Pause while heartbeats are awaited.
+const POLL: Duration = Duration::from_millis(50);
 
 impl Controller {
     /// The endpoint that a request names.

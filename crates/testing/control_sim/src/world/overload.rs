@@ -116,6 +116,25 @@ fn a_reset_waits_for_a_silent_agent_and_then_names_it() {
 }
 
 #[test]
+fn a_first_start_waits_for_late_heartbeats_and_then_names_the_agent() {
+    for (asked, silence, expected) in [(3, 4, ""), (6, 20, ""), (6, 600, "sends no heartbeats")] {
+        scenario(1, async move {
+            start().await;
+            create("dev", "").await.unwrap();
+            site(|s| s.network.down = AGENTS.map(|agent| (Link::From(agent), Duration::MAX)).into());
+            tokio::spawn(wait(silence).map(|()| site(|s| s.network.down.clear())));
+            wait(asked).await;
+            let error = starts::connect("dev".to_owned()).await.err();
+            let error = error.as_ref().map_or("", Status::message);
+            assert!(
+                error.contains(expected) && error.is_empty() == expected.is_empty(),
+                "{error}"
+            );
+        });
+    }
+}
+
+#[test]
 fn one_request_id_serves_one_kind_of_request() {
     scenario(1, async {
         start().await;
