@@ -119,6 +119,10 @@ fn process_status(process: Pid, name: &str) -> String {
 }
 
 fn metric(cluster: &Hosted, endpoint: &str, name: &str) -> u64 {
+    gauge(cluster, endpoint, &format!("{name}_total"))
+}
+
+fn gauge(cluster: &Hosted, endpoint: &str, name: &str) -> u64 {
     let socket = cluster
         .sql(endpoint, "show data_directory")
         .replace("/data", "/admin.sock");
@@ -128,9 +132,7 @@ fn metric(cluster: &Hosted, endpoint: &str, name: &str) -> u64 {
         &socket,
         "localhost/metrics",
     ]));
-    field(&text, &format!("lakebed_compute_{name}_total "))
-        .parse()
-        .unwrap()
+    field(&text, &format!("lakebed_compute_{name} ")).parse().unwrap()
 }
 
 /// Compares every page of both databases with a new branch's, which come from the pageserver.
@@ -270,6 +272,20 @@ fn fail_over_and_back(postgres: Installation, first_user: u32) {
     assert!(files.exists());
     cluster.update(MAIN, &["--standby", "off"]);
     wait_until("the deletion of the standby's files", || !files.exists());
+
+    // Without a standby, a move warms a cache that is large enough.
+    run(
+        &cluster,
+        "postgres",
+        "create table large with (fillfactor = 10) as select repeat('x', 900) from generate_series(1, 8200); checkpoint",
+    );
+    wait_until("a large cache", || {
+        gauge(&cluster, MAIN, "local_cache_bytes") > 64 << 20
+    });
+    cluster.run(&["endpoint", "restart", MAIN, "--handover", "--to-agent", &second]);
+    assert_eq!(cluster.sql(MAIN, "select count(*) from large"), "8200");
+    assert!(metric(&cluster, MAIN, "pages_adopted") > 0);
+    assert_eq!(metric(&cluster, MAIN, "kept_pages_differing"), 0);
 }
 
 #[test]

@@ -23,6 +23,8 @@ const RETRY_START: Duration = Duration::from_secs(300);
 const DEPARTURE_TIME: Duration = Duration::from_secs(30);
 /// Time for open transactions in a departure's forced move. No operator has asked to end them, so it exceeds the default.
 const LAST_WAIT_MS: u32 = 10_000;
+/// A departure waits for warm caches only this long, because its agent soon forces the moves.
+const WARMING_TIME: Duration = Duration::from_secs(10);
 const MAX_REASONS: usize = 16;
 
 #[derive(Default)]
@@ -39,6 +41,7 @@ struct Drain {
 struct Departure {
     process: u64,
     force: bool,
+    began: Duration,
     until: Duration,
 }
 
@@ -72,6 +75,14 @@ impl Drains {
 
     pub fn contains(&self, agent: &Name) -> bool {
         self.0.contains_key(agent)
+    }
+
+    /// Whether the agent's endpoints must leave without delay.
+    pub fn is_urgent(&self, agent: &Name, now: Duration) -> bool {
+        let is_late = |departure: &Departure| now >= departure.began + WARMING_TIME;
+        self.0
+            .get(agent)
+            .is_some_and(|drain| drain.force || drain.departure.as_ref().is_some_and(is_late))
     }
 
     /// An endpoint whose move fails may return.
@@ -113,11 +124,13 @@ pub fn depart(
             "the leader has not heard from this process of agent {agent}; try again"
         )));
     }
-    let until = core.agents.peers.now() + DEPARTURE_TIME;
-    core.agents.drains.0.entry(agent.clone()).or_default().departure = Some(Departure {
+    let now = core.agents.peers.now();
+    let departure = &mut core.agents.drains.0.entry(agent.clone()).or_default().departure;
+    *departure = Some(Departure {
         process,
         force,
-        until,
+        began: departure.as_ref().map_or(now, |it| it.began),
+        until: now + DEPARTURE_TIME,
     });
     read(core, state);
     let drain = &core.agents.drains.0[agent];

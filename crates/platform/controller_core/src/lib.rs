@@ -39,6 +39,7 @@ pub mod standing;
 pub mod status;
 pub mod steps;
 pub mod tenants;
+pub mod warming;
 pub mod workers;
 pub mod writers;
 
@@ -82,6 +83,7 @@ pub struct Leader {
     pub operations: lakebed_placement::operation::Operations,
     /// Replaced in each round, so that planning needs no lock.
     pub shard_loads: Arc<balance::shard_loads::ShardLoads>,
+    warmings: warming::Warmings,
     uses: expiry::Uses,
     sizes: limits::Sizes,
     /// The epoch of recovery for which the background work runs.
@@ -105,6 +107,7 @@ impl Leader {
             snapshots: Default::default(),
             operations: Default::default(),
             shard_loads: Default::default(),
+            warmings: Default::default(),
             uses: Default::default(),
             sizes: Default::default(),
             managed_epoch: None,

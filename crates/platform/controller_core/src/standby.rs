@@ -85,7 +85,7 @@ pub struct Round {
     /// The addresses to probe.
     pub probes: BTreeSet<String>,
     /// The endpoints that each agent is to keep warm.
-    pub orders: BTreeMap<Name, Vec<String>>,
+    pub orders: BTreeMap<Name, BTreeSet<String>>,
     /// The endpoints whose safekeepers are to be asked, before a [`take_over`].
     pub suspects: Vec<String>,
     /// Whether shards wait for a round of repairs.
@@ -118,6 +118,7 @@ pub fn plan(core: &mut Leader, state: &State, tables: &Tables) -> Round {
     let may_move = !all.is_empty() && !core.agents.peers.is_losing_one(SILENCE);
     core.standbys.tenants = all.iter().map(|found| found.tenant.0).collect();
     let (mut round, mut known) = (Round::default(), std::mem::take(&mut core.standbys.statuses));
+    round.orders = crate::warming::plan(core, state, tables);
     for found in all {
         let (name, agent) = (found.name.to_string(), choose(core, found, stored(found)));
         if may_move && agent.as_ref() != stored(found) {
@@ -130,7 +131,11 @@ pub fn plan(core: &mut Leader, state: &State, tables: &Tables) -> Round {
         }
         let current = match stored(found) {
             Some(agent) => {
-                round.orders.entry(agent.clone()).or_default().push(name.clone());
+                round
+                    .orders
+                    .entry(agent.clone())
+                    .or_default()
+                    .insert(name.clone());
                 let reported = known
                     .remove(&name)
                     .filter(|it| it.agent == agent.as_str() && found.endpoint.agent.as_ref() != Some(agent));

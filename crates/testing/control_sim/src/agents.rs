@@ -83,6 +83,8 @@ pub struct Agent {
     process: u64,
     pub slots: BTreeMap<String, Slot>,
     pub feed: Option<Feed>,
+    /// The endpoints that it keeps warm.
+    pub warmed: BTreeSet<String>,
     /// Why no compute starts on its host.
     pub defect: Option<&'static str>,
     killed: CancellationToken,
@@ -96,6 +98,9 @@ pub struct Agents {
     pub claimed_capacity: Option<Resources>,
     /// The agents whose processors are saturated.
     pub busy: BTreeSet<NodeId>,
+    /// The size of every compute's cache, and when the warmers are done.
+    pub cached_bytes: u64,
+    pub warm_at: Duration,
     /// The generation that the last takeover of each endpoint began.
     pub takeovers: BTreeMap<(TimelineId, String, u64), u64>,
     /// When each timeline's takeover last got its limit.

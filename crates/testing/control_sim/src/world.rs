@@ -106,6 +106,7 @@ pub fn run(seed: u64, mutant: Option<Mutant>, trace: bool) -> Checked<Vec<String
         users::populate().await.expect("a calm cluster serves");
         site(|s| s.users.aim = requests::aims().nth(workload as usize / 4 % requests::aims().count()));
         site(|s| s.network.disrupts_joins = workload % 16 == 8);
+        site(|s| s.agents.cached_bytes = u64::from(workload.is_multiple_of(3)) << 30);
         suffer(focus, random).await;
         let settled = settle().await;
         site(|s| s.check(settled.and(s.log.check_snapshot())));

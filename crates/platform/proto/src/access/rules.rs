@@ -124,7 +124,9 @@ pub fn rule(path: &str) -> Option<Rule> {
         ("Agent", "Control" | "InspectCompute") | ("Raft", "Deliver") => Some(rule!(CONTROLLERS)),
         ("ComputeRestarts", "ReplaceCompute") | ("ComputeLogs", "ReadComputeLog") => Some(rule!(CONTROLLERS)),
         ("BranchLogins", "PrepareLogin") => Some(rule!(CONTROLLERS)),
-        ("Standbys", "KeepWarm") | ("Witness", "GetWriterSilence") => Some(rule!(CONTROLLERS)),
+        ("Standbys", "KeepWarm" | "SaveHotPages") | ("Witness", "GetWriterSilence") => {
+            Some(rule!(CONTROLLERS))
+        }
         ("ComputeLimits", "InspectLimits") => Some(rule!(CONTROLLERS)),
         ("ComputeSessions", "CollectSessions") => Some(rule!(CONTROLLERS)),
         ("ComputeSessions", "ReportSessions") => Some(rule!(TUNNELS)),

@@ -41,7 +41,7 @@ pub(super) async fn maintain(agent: &Agent) {
                 .slots()
                 .into_iter()
                 .filter_map(|(_, slot)| slot.run().filter(|_| is_needed));
-            let requests: Vec<_> = runs.map(cache_bytes).collect();
+            let requests: Vec<_> = runs.map(|run| cache_bytes(run, STATUS_TIMEOUT)).collect();
             let caches = futures::future::join_all(requests).await;
             largest_cache.store(caches.into_iter().flatten().max().unwrap_or(0), Relaxed);
             sleep(REVIEW_INTERVAL).await;
@@ -120,8 +120,8 @@ pub(super) async fn finish(agent: &Agent) {
     .await;
 }
 
-async fn cache_bytes(run: Arc<Run>) -> Option<u64> {
-    let (_, body) = run.process.admin_get("/v1/status", STATUS_TIMEOUT).await.ok()?;
+pub(super) async fn cache_bytes(run: Arc<Run>, limit: Duration) -> Option<u64> {
+    let (_, body) = run.process.admin_get("/v1/status", limit).await.ok()?;
     serde_json::from_slice::<serde_json::Value>(&body).ok()?["local_cache"]["bytes"].as_u64()
 }
 

@@ -1,4 +1,4 @@
-//! Keeps a warmer running for each endpoint whose standby the controllers have placed here.
+//! Keeps a warmer running for each endpoint that has its standby here, or is about to move here.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -15,7 +15,7 @@ use tonic::{Request, Response, Status};
 
 use super::run::Run;
 use super::service::Service;
-use super::{Agent, FAILURE_PAUSE, credentials};
+use super::{Agent, FAILURE_PAUSE, credentials, kept_files};
 use crate::computes::Key;
 use crate::lock;
 
@@ -26,6 +26,7 @@ const OUTAGE_PERIODS: u32 = 60;
 const FINISH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Between two checks whether the endpoint's compute has left this agent.
 const RETRY: Duration = Duration::from_millis(250);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
@@ -125,6 +126,22 @@ impl v1::standbys_server::Standbys for Service {
         }
         Ok(Response::new(response))
     }
+
+    async fn save_hot_pages(
+        &self,
+        request: Request<v1::SaveHotPagesRequest>,
+    ) -> Result<Response<v1::HotPages>, Status> {
+        let (request, mut response) = (request.into_inner(), v1::HotPages::default());
+        if let Some(run) = self.0.run_of(&request.endpoint)
+            // A cache without a limit is not measured.
+            && let bytes = kept_files::cache_bytes(run.clone(), STATUS_TIMEOUT).await.unwrap_or(u64::MAX)
+            && bytes >= request.min_bytes
+        {
+            save_list(&run).await;
+            response.cached_bytes = bytes;
+        }
+        Ok(Response::new(response))
+    }
 }
 
 async fn supervise(agent: Arc<Agent>, standby: Arc<Standby>) {
@@ -179,12 +196,16 @@ pub(super) async fn save_lists(run: Arc<Run>) {
     let mut is_due = !run.policy().standby;
     while policy.wait_for(|policy| policy.standby).await.is_ok() {
         if std::mem::replace(&mut is_due, true) {
-            // The compute logs a failure.
-            let (access, admin) = (&run.process.access, run.process.info().admin);
-            let _ = access
-                .admin_request(&admin, SAVE_LIST_PATH, Some(().into()), SAVE_INTERVAL)
-                .await;
+            save_list(&run).await;
         }
         let _ = timeout(SAVE_INTERVAL, policy.changed()).await;
     }
+}
+
+async fn save_list(run: &Run) {
+    let (access, admin) = (&run.process.access, run.process.info().admin);
+    // The compute logs a failure.
+    let _ = access
+        .admin_request(&admin, SAVE_LIST_PATH, Some(().into()), SAVE_INTERVAL)
+        .await;
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lakebed_controller_core::standby::{self, SILENCE};
+use lakebed_controller_core::warming;
 use lakebed_placement::{Name, Outcome};
 use lakebed_proto::v1::control_request::Action;
 use lakebed_proto::v1::standbys_client::StandbysClient;
@@ -53,7 +54,7 @@ pub(super) async fn run(controller: Arc<Controller>) {
         if number == 0 {
             // An agent that has lost its last standby gets an empty list.
             let previous = std::mem::replace(&mut ordered, round.orders.keys().cloned().collect());
-            let empty = previous.into_iter().map(|agent| (agent, Vec::new()));
+            let empty = previous.into_iter().map(|agent| (agent, BTreeSet::new()));
             for (agent, names) in BTreeMap::from_iter(empty.chain(round.orders)) {
                 calls.spawn(order(controller.clone(), agent, names));
             }
@@ -79,7 +80,7 @@ async fn probe(controller: Arc<Controller>, connections: Arc<Nodes>, address: St
     }
 }
 
-async fn order(controller: Arc<Controller>, agent: Name, names: Vec<String>) {
+async fn order(controller: Arc<Controller>, agent: Name, names: BTreeSet<String>) {
     let Some(address) = controller.core().agents.address(&agent).map(str::to_owned) else {
         return;
     };
@@ -104,7 +105,9 @@ async fn order(controller: Arc<Controller>, agent: Name, names: Vec<String>) {
             Err(error) => failed(&error.to_string()),
         };
         status.agent = agent.to_string();
-        controller.core().standbys.record(&name, status);
+        let mut core = controller.core();
+        warming::record(&mut core, &name, &status);
+        core.standbys.record(&name, status);
     }
 }
 

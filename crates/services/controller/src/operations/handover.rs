@@ -6,10 +6,13 @@ use lakebed_control_client::endpoint::control;
 use lakebed_controller_core::endpoints::reserve_move;
 use lakebed_controller_core::operations::Report;
 use lakebed_controller_core::operations::handover::{Call, Replaced};
+use lakebed_controller_core::{Leader, warming};
+use lakebed_placement::endpoint::Located;
 use lakebed_placement::restart::Restart;
 use lakebed_proto::metadata::REQUEST_ID;
 use lakebed_proto::resources::Resources;
 use lakebed_proto::v1::compute_restarts_client::ComputeRestartsClient;
+use lakebed_proto::v1::standbys_client::StandbysClient;
 use lakebed_proto::v1::{self, EndpointAction, EndpointState};
 use tokio::time::Instant;
 use tonic::{Code, Request, Status};
@@ -24,7 +27,8 @@ use crate::wire;
 const REPLACE_TIME: Duration = Duration::from_secs(300);
 /// How long a start is repeated while something else than the compute fails. It covers the detection of a lost agent.
 const START_TIME: Duration = Duration::from_secs(20);
-const START_RETRY: Duration = Duration::from_millis(200);
+const SAVE_TIME: Duration = Duration::from_secs(10);
+const POLL: Duration = Duration::from_millis(200);
 
 pub(super) async fn act(controller: &Controller, call: Call) -> Result<Report> {
     match call {
@@ -33,9 +37,27 @@ pub(super) async fn act(controller: &Controller, call: Call) -> Result<Report> {
             request_id,
             is_return,
         } => {
-            let info = Views::of(controller).endpoint_info(&request.endpoint).await?;
+            let mut info = prepare(controller, &request, is_return).await?;
+            if !is_return && !request.force && warm(controller, &info, &request.to_agent).await.is_some() {
+                // Either agent may have failed meanwhile.
+                let before = std::mem::replace(&mut info, prepare(controller, &request, is_return).await?);
+                if info.agent == request.to_agent {
+                    return start(controller, &info.name).await;
+                }
+                if info.agent != before.agent {
+                    return Err(Status::unavailable(format!(
+                        "endpoint {} was reassigned meanwhile; try again",
+                        info.name
+                    )));
+                }
+            }
             if !request.to_agent.is_empty() {
-                prepare_move(controller, &info, &request.to_agent, is_return).await?;
+                tracing::info!(
+                    endpoint = info.name,
+                    from = info.agent,
+                    to = request.to_agent,
+                    "moving an endpoint"
+                );
             }
             let reply = replace(AgentCalls::of(controller), &info, request, &request_id).await?;
             Ok(Report::Replaced(Replaced::new(info.generation, reply)))
@@ -45,16 +67,20 @@ pub(super) async fn act(controller: &Controller, call: Call) -> Result<Report> {
     }
 }
 
-async fn prepare_move(
+/// Finds the endpoint, and checks the target of a move.
+async fn prepare(
     controller: &Controller,
-    info: &v1::EndpointInfo,
-    to: &str,
+    request: &v1::HandOverRequest,
     is_return: bool,
-) -> Result<()> {
-    let to = wire::name(to)?;
+) -> Result<v1::EndpointInfo> {
+    let info = Views::of(controller).endpoint_info(&request.endpoint).await?;
+    if request.to_agent.is_empty() {
+        return Ok(info);
+    }
+    let to = wire::name(&request.to_agent)?;
     if !is_return {
         let minimum = Resources::minimum(|name| info.options.as_ref()?.settings.get(name));
-        platforms::refresh(controller, info, &to).await;
+        platforms::refresh(controller, &info, &to).await;
         await_reservations(controller, minimum).await;
         controller
             .decide(|core, state| reserve_move(&mut core.agents, core.index.find(state, &info.name)?, &to))?;
@@ -64,8 +90,43 @@ async fn prepare_move(
             "agent {to} is not running; see `lakebed status`"
         )));
     }
-    tracing::info!(endpoint = info.name, from = info.agent, %to, "moving an endpoint");
-    Ok(())
+    Ok(info)
+}
+
+/// Waits for the target of a move to [warm](warming) its cache. Returns `None` if that was not tried.
+async fn warm(controller: &Controller, info: &v1::EndpointInfo, to: &str) -> Option<()> {
+    let holds = |test: fn(&Leader, Located<'_>) -> bool| {
+        controller.decide(|core, state| {
+            core.index
+                .find(state, &info.name)
+                .is_ok_and(|found| test(core, found))
+        })
+    };
+    let to = wire::name(to).ok()?;
+    (info.mode() == v1::EndpointMode::Primary && holds(warming::may_wait)).then_some(())?;
+    let mut request = v1::SaveHotPagesRequest::default();
+    (request.endpoint, request.min_bytes) = (info.name.clone(), warming::MIN_BYTES);
+    let save = async |channel| StandbysClient::new(channel).save_hot_pages(request).await;
+    match AgentCalls::of(controller)
+        .call(info, SAVE_TIME, save)
+        .await
+        .map(|it| it.cached_bytes)
+    {
+        Ok(0) => return None,
+        Ok(bytes) => {
+            tracing::info!(endpoint = info.name, %to, bytes, "warming a cache before a move");
+            warming::begin(&mut controller.core(), &info.name, &to, bytes);
+        }
+        Err(status) => tracing::warn!(
+            endpoint = info.name,
+            error = status.message(),
+            "cannot warm a cache before a move"
+        ),
+    }
+    while holds(warming::is_pending) {
+        tokio::time::sleep(POLL).await;
+    }
+    Some(())
 }
 
 async fn replace(
@@ -103,7 +164,7 @@ async fn start(controller: &Controller, name: &str) -> Result<Report> {
                 if began.elapsed() > START_TIME {
                     return Err(Status::unavailable(status.message()));
                 }
-                tokio::time::sleep(START_RETRY).await;
+                tokio::time::sleep(POLL).await;
             }
             result => return result.map(|_| Report::Done),
         }

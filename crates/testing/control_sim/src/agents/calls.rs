@@ -55,23 +55,10 @@ pub async fn execute(agent: NodeId, call: &Call) -> Result<Reply, Status> {
         }),
         "RunPlatformStep" => reply(site(|s| adopt(s, agent, call.message()))?),
         "Probe" => Err(Status::unimplemented("")),
-        "KeepWarm" => {
-            let names = call
-                .message::<v1::KeepWarmRequest>()
-                .endpoints
-                .into_iter()
-                .map(|it| it.name);
-            let mut list = v1::StandbyList::default();
-            list.standbys.extend(names.map(|name| {
-                (
-                    name,
-                    message!(StandbyStatus {
-                        state: v1::StandbyState::Warm
-                    }),
-                )
-            }));
-            reply(list)
-        }
+        "KeepWarm" => reply(site(|s| keep_warm(s, agent, call.message()))),
+        "SaveHotPages" => reply(message!(HotPages {
+            cached_bytes: site(|s| s.agents.cached_bytes)
+        })),
         "GetHostLoad" => reply(site(|s| load(s, agent))),
         "RunFeedStep" => reply(followers::feeds::step(agent, call.message()).await?),
         "FindBinaries" | "AnalyzeMissing" | "CheckSettings" | "TryCutOver" | "EndLockouts" | "ReadMeter" => {
@@ -79,6 +66,21 @@ pub async fn execute(agent: NodeId, call: &Call) -> Result<Reply, Status> {
         }
         method => panic!("an agent has no model of {method}"),
     }
+}
+
+fn keep_warm(s: &mut Site, agent: NodeId, request: v1::KeepWarmRequest) -> v1::StandbyList {
+    let state = match s.log.now >= s.agents.warm_at {
+        true => v1::StandbyState::Warm,
+        false => v1::StandbyState::Warming,
+    };
+    let mut list = v1::StandbyList::default();
+    let statuses = request
+        .endpoints
+        .into_iter()
+        .map(|it| (it.name, message!(StandbyStatus { state: state })));
+    list.standbys.extend(statuses);
+    s.agents.get(agent).warmed = list.standbys.keys().cloned().collect();
+    list
 }
 
 fn adopt(s: &mut Site, agent: NodeId, step: v1::PlatformStep) -> Result<v1::PlatformAdoption, Status> {

@@ -1,4 +1,4 @@
-//! A primary with a standby, beside one without.
+//! A primary with a standby, beside one without, and the warming before a move.
 
 use std::time::Duration;
 
@@ -137,4 +137,63 @@ fn a_pageserver_that_has_lost_its_shard_early_must_settle_again() {
         wait(2).await;
         assert_eq!((moved(), condition()), ([1, 0, 0], Condition::Up));
     });
+}
+
+fn warmer() -> Option<NodeId> {
+    AGENTS
+        .into_iter()
+        .find(|it| site(|s| s.agents.get(*it).warmed.contains(MAIN)))
+}
+
+/// Drains a primary without a standby, whose next agent needs `seconds` to warm its cache. `work` begins 5 seconds later.
+fn drain_trial(seconds: u64, work: impl AsyncFnOnce(NodeId)) {
+    scenario(1, async {
+        start().await;
+        site(|s| {
+            (s.agents.cached_bytes, s.agents.warm_at) = (1 << 40, s.log.now + Duration::from_secs(seconds))
+        });
+        operators::drain(AGENTS[0], true).await.unwrap();
+        wait(5).await;
+        work(warmer().unwrap()).await;
+    });
+}
+
+#[test]
+fn a_move_waits_for_a_warm_cache_until_its_deadline() {
+    for (warming, waited, has_election) in [(20, 20, false), (20, 20, true), (600, 60, false)] {
+        drain_trial(warming, async |next| {
+            if has_election {
+                site(|s| s.elect(Duration::ZERO));
+            }
+            wait(waited - 7).await;
+            assert_eq!((host(), warmer()), (Some(AGENTS[0]), Some(next)));
+            wait(9).await;
+            assert_eq!((host(), warmer()), (Some(next), None));
+        });
+    }
+}
+
+#[test]
+fn neither_force_nor_a_failover_waits_for_a_warm_cache() {
+    for is_lost in [false, true] {
+        drain_trial(600, async |next| {
+            if is_lost {
+                freeze(&AGENTS[..1]);
+            } else {
+                let name = agents::name(AGENTS[0]);
+                rpc!(
+                    drain_agent,
+                    DrainAgentRequest {
+                        name: name.as_str(),
+                        draining: true,
+                        force: true
+                    }
+                )
+                .await
+                .unwrap();
+            }
+            wait(10).await;
+            assert_eq!(host(), Some(next));
+        });
+    }
 }
