@@ -42,7 +42,7 @@ pub mod token;
 mod upgrade;
 pub mod usage;
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use lakebed_agent::layout;
 use lakebed_agent::tenant as tenant_of_up;
@@ -59,7 +59,12 @@ use crate::output::{failure, invalid};
 use crate::progress::Progress;
 
 const SLOW: Duration = Duration::from_secs(10);
-const BRANCH_TIMEOUT: Duration = Duration::from_secs(90);
+/// The controllers give up sooner, unless the request is in a queue that moves.
+const BRANCH_TIMEOUT: Duration = Duration::from_secs(3700);
+/// An attempt to connect that fails this late has reached a controller, which may be overloaded.
+const UNANSWERED: Duration = Duration::from_secs(5);
+/// How long such attempts are repeated.
+const CONNECT_TIME: Duration = Duration::from_secs(30);
 
 /// A failed call as an error for the user.
 pub fn told(status: Status) -> anyhow::Error {
@@ -135,9 +140,14 @@ fn safekeeper_count(args: &ClientArgs, given: u32) -> anyhow::Result<u32> {
 
 /// Connects to a controller; returns its address as well.
 pub async fn controller(args: &ClientArgs) -> anyhow::Result<(String, Client)> {
-    connect_any(&addresses(args)?.0)
-        .await
-        .map_err(|error| failure(Code::Unavailable, error))
+    let (addresses, first) = (addresses(args)?.0, Instant::now());
+    loop {
+        let began = Instant::now();
+        match connect_any(&addresses).await {
+            Err(_) if began.elapsed() >= UNANSWERED && first.elapsed() < CONNECT_TIME => {}
+            result => return result.map_err(|error| failure(Code::Unavailable, error)),
+        }
+    }
 }
 
 /// A connection to a controller, for its other services.

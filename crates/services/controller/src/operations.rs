@@ -169,7 +169,6 @@ async fn await_attempt(controller: &Controller, id: OperationId, sees_notices: b
         })
     };
     let limit = CREATION_TIMEOUT.min(Duration::from_millis(controller.config.wait_ms));
-    let mut queue = get(controller, id).map(|it| Creations::of(controller, it.branch.tenant));
     // The earlier phases have their own limits.
     let _ = Journal::of(controller)
         .wait_for(|| {
@@ -178,6 +177,7 @@ async fn await_attempt(controller: &Controller, id: OperationId, sees_notices: b
                 .then_some(())
         })
         .await;
+    let mut queue = get(controller, id).map(|it| Creations::of(controller, it.branch.tenant));
     let found = loop {
         match tokio::time::timeout(limit, settled(true)).await {
             Ok(found) => break found,

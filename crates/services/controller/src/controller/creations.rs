@@ -15,6 +15,7 @@ pub(crate) struct Creations<'a> {
     controller: &'a Controller,
     tenant: TenantId,
     waiting: Vec<TimelineId>,
+    is_first_look: bool,
     began: Instant,
 }
 
@@ -23,25 +24,26 @@ impl<'a> Creations<'a> {
         Creations {
             controller,
             tenant,
-            waiting: Vec::new(),
+            waiting: creating(controller, tenant),
+            is_first_look: true,
             began: Instant::now(),
         }
     }
 
-    /// Whether any has left the queue since the last call. At the first call: whether there is a queue.
+    /// Whether any has left the queue since the last look. At the first call, it is enough that there is a queue.
     pub fn are_moving(&mut self) -> bool {
-        let state = self.controller.raft.state();
-        let timelines = state.timelines_of(self.tenant);
-        let now = Vec::from_iter(
-            timelines
-                .filter(|(_, it)| it.state == TimelineState::Creating)
-                .map(|(id, _)| *id),
-        );
-        let before = std::mem::replace(&mut self.waiting, now);
-        let is_moving = match before.is_empty() {
-            true => self.waiting.len() > 1,
-            false => before.iter().any(|id| self.waiting.binary_search(id).is_err()),
-        };
+        let before = std::mem::replace(&mut self.waiting, creating(self.controller, self.tenant));
+        let is_moving = std::mem::take(&mut self.is_first_look) && self.waiting.len() > 1
+            || before.iter().any(|id| self.waiting.binary_search(id).is_err());
         is_moving && self.began.elapsed() < LONGEST_WAIT
     }
+}
+
+fn creating(controller: &Controller, tenant: TenantId) -> Vec<TimelineId> {
+    let state = controller.raft.state();
+    let timelines = state.timelines_of(tenant);
+    timelines
+        .filter(|(_, it)| it.state == TimelineState::Creating)
+        .map(|(id, _)| *id)
+        .collect()
 }

@@ -86,6 +86,12 @@ fn requests_finish_on_nodes_that_take_many_seconds() {
     burst(16, 12_000);
 }
 
+/// At these sizes, a request can be alone in the queue when its first wait ends.
+#[test]
+fn the_last_request_of_a_queue_finishes() {
+    (8..10).for_each(|count| burst(count, 12_000));
+}
+
 #[test]
 #[ignore = "a larger size: run ./test --full"]
 fn two_hundred_requests_queue_and_finish() {
