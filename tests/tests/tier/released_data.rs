@@ -14,6 +14,23 @@ use crate::up::{Up, sql, up_command};
 const DIGEST: &str = "select count(*), md5(string_agg(orders::text, ',' order by id)) from orders";
 const MAIN: &str = "5000|2c5458923421d9683d58a8873d215d06";
 const CHILD: &str = "2500|c44fb8c74359d8adccefcffb88a78e2e";
+/// The branches `main`, `child` and `mistake` of the later releases.
+const RESTORED: &str = "5000|b236c3f2aa29a3362d4d512c0d3470f9";
+const RENAMED: &str = "2500|6918de5954ca8db574b66d0bc75616ce";
+const BACKUP: &str = "10|7030caf6aafce81e785a141b2417b089";
+
+fn json(dir: &str, command: &[&str]) -> Value {
+    serde_json::from_str(&lakebed(&[command, &["--json", dir]].concat())).unwrap()
+}
+
+fn query(dir: &str, branch: &str, statement: &str) -> String {
+    sql(
+        json(dir, &["compute", "start", branch])["connection"]
+            .as_str()
+            .unwrap(),
+        statement,
+    )
+}
 
 fn unpack(release: &str, directory: &Path) {
     fs::create_dir_all(directory).unwrap();
@@ -126,7 +143,6 @@ fn objects_that_42762df_stored_outside_the_directory_are_found() {
 /// `main` was restored and `mistake` is its backup, `child` was renamed from `fix`, and `newer` is an upgrade to Postgres 18.
 #[test]
 fn the_data_directory_of_4170961_is_served_with_its_records() {
-    const MAIN: &str = "5000|b236c3f2aa29a3362d4d512c0d3470f9";
     let home = temp_dir();
     fs::set_permissions(home.path(), fs::Permissions::from_mode(0o755)).unwrap();
     let directory = home.path().join("up");
@@ -140,27 +156,56 @@ fn the_data_directory_of_4170961_is_served_with_its_records() {
         Up::run(command, &directory)
     };
     let dir = format!("--dir={}", directory.display());
-    let query = |branch: &str, statement: &str| {
-        let started: Value =
-            serde_json::from_str(&lakebed(&["--json", "compute", "start", branch, &dir])).unwrap();
-        sql(started["connection"].as_str().unwrap(), statement)
-    };
 
     let up = start();
-    assert_eq!(sql(&up.connection, DIGEST), MAIN);
-    assert_eq!(query("child", DIGEST), "2500|6918de5954ca8db574b66d0bc75616ce");
-    assert_eq!(query("child", "show work_mem"), "7MB");
-    assert_eq!(query("mistake", DIGEST), "10|7030caf6aafce81e785a141b2417b089");
+    assert_eq!(sql(&up.connection, DIGEST), RESTORED);
+    assert_eq!(query(&dir, "child", DIGEST), RENAMED);
+    assert_eq!(query(&dir, "child", "show work_mem"), "7MB");
+    assert_eq!(query(&dir, "mistake", DIGEST), BACKUP);
     // This writes format 9. Only a record says that the source of `child` is `main`: its parent is `mistake`.
     lakebed(&["branch", "reset", "child", &dir]);
     up.interrupt();
 
     let up = start();
-    assert_eq!(query("child", DIGEST), MAIN);
-    assert_eq!(query("newer", DIGEST), MAIN);
-    assert!(query("newer", "show server_version").starts_with("18"));
+    assert_eq!(query(&dir, "child", DIGEST), RESTORED);
+    assert_eq!(query(&dir, "newer", DIGEST), RESTORED);
+    assert!(query(&dir, "newer", "show server_version").starts_with("18"));
     assert!(lakebed(&["endpoint", "show", "fix", &dir]).contains("child"));
     assert!(lakebed(&["snapshot", "list", "main", &dir]).contains("launch"));
     assert!(lakebed(&["snapshot", "schedule", "main", &dir]).contains("12"));
+    up.interrupt();
+}
+
+/// As the last, without `newer`. The parent of `orphan` was purged, and the tenant and `main` have limits.
+#[test]
+fn the_data_directory_of_eb0d878d_is_served_with_its_tables() {
+    const ORPHAN: &str = "700|b88b8e928d273b509df9a4a99fdfc2df";
+    let home = temp_dir();
+    fs::set_permissions(home.path(), fs::Permissions::from_mode(0o755)).unwrap();
+    let directory = home.path().join("up");
+    unpack("eb0d878d", &directory);
+    let dir = format!("--dir={}", directory.display());
+
+    let up = Up::start(&directory, free_port());
+    assert_eq!(query(&dir, "child", DIGEST), RENAMED);
+    assert_eq!(query(&dir, "mistake", DIGEST), BACKUP);
+    sql(&up.connection, "create table later as table orders");
+    // This writes format 10.
+    lakebed(&["tenant", "limits", "default", "--local-disk=5GiB", &dir]);
+    up.interrupt();
+
+    for pageserver in ["pageserver-1", "pageserver-2"] {
+        fs::remove_dir_all(directory.join(pageserver).join("shards")).unwrap();
+    }
+    let up = Up::start(&directory, free_port());
+    assert_eq!(sql(&up.connection, DIGEST), RESTORED);
+    assert_eq!(sql(&up.connection, &DIGEST.replace("orders", "later")), RESTORED);
+    assert_eq!(query(&dir, "orphan", DIGEST), ORPHAN);
+    assert_eq!(json(&dir, &["tenant", "limits", "default"])["branches"], 37);
+    let endpoint = json(&dir, &["endpoint", "show", "main"]);
+    let options =
+        ["pool_size", "local_disk_bytes", "hang_timeout_seconds"].map(|name| endpoint[name].as_u64());
+    assert_eq!(options, [7, 3 << 30, 44].map(Some));
+    assert!(lakebed(&["snapshot", "list", "main", &dir]).contains("launch"));
     up.interrupt();
 }
