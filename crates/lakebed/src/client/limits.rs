@@ -8,7 +8,7 @@ use serde_json::json;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::{channel, in_time, refused, table};
+use super::{channel, refused, table};
 use crate::cli::LimitArgs;
 
 pub async fn run(args: LimitArgs, as_json: bool) -> anyhow::Result<()> {
@@ -27,8 +27,8 @@ pub async fn run(args: LimitArgs, as_json: bool) -> anyhow::Result<()> {
     request.computes = args.computes.map(|count| limit(count.some()));
     let channel = channel(&args.client).await?;
     let limits = if request == v1::SetLimitsRequest::default() {
-        in_time(list(channel, args.name))
-            .await?
+        list(channel, args.name)
+            .await
             .map(|mut all| all.pop().unwrap_or_default())
     } else {
         request.tenant = args.name;

@@ -59,7 +59,7 @@ use crate::output::{failure, invalid};
 use crate::progress::Progress;
 
 const SLOW: Duration = Duration::from_secs(10);
-/// The controllers give up sooner, unless the request is in a queue that moves.
+/// The controllers wait for up to an hour while the request's queue moves.
 const BRANCH_TIMEOUT: Duration = Duration::from_secs(3700);
 /// An attempt to connect that fails this late has reached a controller, which may be overloaded.
 const UNANSWERED: Duration = Duration::from_secs(5);

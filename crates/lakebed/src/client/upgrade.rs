@@ -114,6 +114,7 @@ async fn follow(
 ) -> anyhow::Result<v1::BranchUpgrade> {
     // If no controller responds, the loop connects again.
     let first = lakebed_transport::connect_lazy(&super::addresses(args)?.0[0])?;
+    let connect = async || interrupted.run_until_cancelled(super::channel(args)).await?.ok();
     let mut client = BranchUpgradesClient::new(super::channel(args).await.unwrap_or(first));
     let (mut shown, mut heard, mut is_aborted) = (v1::BranchUpgrade::default(), Instant::now(), false);
     loop {
@@ -149,11 +150,7 @@ async fn follow(
                 return Err(told(status))
                     .context("the upgrade may still complete; check `lakebed operation list`");
             }
-            Err(_) => {
-                client = super::channel(args)
-                    .await
-                    .map_or(client, BranchUpgradesClient::new)
-            }
+            Err(_) => client = connect().await.map_or(client, BranchUpgradesClient::new),
         }
         tokio::time::sleep(POLL).await;
     }
