@@ -123,7 +123,10 @@ plug_in() {
         ip link add "v$1" up master br0 type veth peer name eth0 address "$2" netns "$1"
         return
     fi
-    nice -n -20 "$work/delay" "t$1" "v$1" $((round_trip_us / 2)) &
+    # A nice value counts only within this session, and each service of a host has its own.
+    local priority=(chrt --fifo 1)
+    "${priority[@]}" true 2>/dev/null || priority=(nice -n -20)
+    "${priority[@]}" "$work/delay" "t$1" "v$1" $((round_trip_us / 2)) &
     disown
     await "the link of $1" ip link set "v$1" up master br0
     ip link set "t$1" netns "$1" name eth0 address "$2"
