@@ -44,9 +44,9 @@ FIGURES = {
 
 libpq = ctypes.CDLL("libpq.so.5")
 libpq.PQconnectdb.restype = libpq.PQexec.restype = ctypes.c_void_p
-libpq.PQerrorMessage.restype = ctypes.c_char_p
+libpq.PQerrorMessage.restype = libpq.PQgetvalue.restype = ctypes.c_char_p
 COMMAND_OK, TUPLES_OK = 1, 2
-Execute = Callable[[str], None]
+Execute = Callable[[str], str]
 
 
 class SessionError(Exception):
@@ -61,11 +61,14 @@ def session(database: str) -> Iterator[Execute]:
         if not success:
             raise SessionError(libpq.PQerrorMessage(connection).decode().partition("\n")[0])
 
-    def execute(query: str) -> None:
+    def execute(query: str) -> str:
+        """Returns the first value of the last result, if there is one."""
         result = ctypes.c_void_p(libpq.PQexec(connection, query.encode()))
         status = libpq.PQresultStatus(result)
+        value: bytes = libpq.PQgetvalue(result, 0, 0) if libpq.PQntuples(result) else b""
         libpq.PQclear(result)
         require(status in (COMMAND_OK, TUPLES_OK))
+        return value.decode()
 
     try:
         require(libpq.PQstatus(connection) == 0)
