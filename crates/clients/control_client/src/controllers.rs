@@ -7,14 +7,13 @@
 //! | [`Controllers::call_hedged`] | as `call`, and to the others while that controller is silent | the same, if a refusal must not wait for the others |
 //! | [`Controllers::connect`] | only `GetMember` | a command that makes several calls to one controller |
 
-use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::error::Error;
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use lakebed_proto::reason::{Reason, relayed};
 use lakebed_proto::v1;
-use lakebed_transport::{connect, with_causes};
-use tokio::sync::OnceCell;
+use lakebed_transport::{Channels, with_causes};
 use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
@@ -43,15 +42,9 @@ pub struct Controllers {
     addresses: Vec<String>,
     /// Where [`Controllers::call`] sends.
     chosen: Mutex<Option<(String, Client)>>,
-    pool: Mutex<Pool>,
-}
-
-#[derive(Default)]
-struct Pool {
-    /// By address. Concurrent calls share one attempt to connect.
-    connections: HashMap<String, Arc<OnceCell<Channel>>>,
+    channels: Channels,
     /// The controller that succeeded last is tried first.
-    preferred: String,
+    preferred: Mutex<String>,
 }
 
 impl Controllers {
@@ -60,7 +53,8 @@ impl Controllers {
         Controllers {
             addresses,
             chosen: Mutex::default(),
-            pool: Mutex::default(),
+            channels: Channels::default(),
+            preferred: Mutex::default(),
         }
     }
 
@@ -69,9 +63,7 @@ impl Controllers {
     /// # Errors
     /// None responds.
     pub async fn connect(&self) -> anyhow::Result<(String, Client)> {
-        // After a partition, an old connection can hang although a new one works.
-        *lock(&self.pool) = Pool::default();
-        let leaderless = &OnceLock::new();
+        let (leaderless, broken) = (&OnceLock::new(), &OnceLock::new());
         let probe = |address: String, channel| async move {
             let mut client = Client::new(channel);
             let mut request = Request::new(v1::GetMemberRequest {});
@@ -80,7 +72,15 @@ impl Controllers {
                 .insert(CONFIRM_LEADER, MetadataValue::from_static("1"));
             match client.get_member(request).await {
                 Ok(member) if member.get_ref().leader_id != 0 => Ok(client),
-                // An older release, or not a controller: the request itself will tell.
+                // Perhaps not a controller: the request itself will tell.
+                Err(status)
+                    if status.source().is_some()
+                        || matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied) =>
+                {
+                    let _ = broken.set((address, client));
+                    Err(status)
+                }
+                // Or an older release.
                 _ => {
                     let _ = leaderless.set((address, client));
                     Err(Status::unavailable("it knows no leader"))
@@ -91,6 +91,7 @@ impl Controllers {
             (address, Ok(client)) => Ok((address, client)),
             (_, Err(status)) => leaderless
                 .get()
+                .or(broken.get())
                 .cloned()
                 .ok_or_else(|| anyhow::anyhow!("{}", status.message())),
         }
@@ -104,9 +105,10 @@ impl Controllers {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
+        let mut asked = String::new();
         let attempt = async {
             let known = lock(&self.chosen).clone();
-            let (_, client) = match known {
+            let (address, client) = match known {
                 Some(chosen) => chosen,
                 None => {
                     let connected = self.connect().await;
@@ -114,17 +116,28 @@ impl Controllers {
                     lock(&self.chosen).insert(chosen).clone()
                 }
             };
-            request(client).await
+            asked = address;
+            request(client)
+                .await
+                .inspect_err(|status| self.failed(&asked, status))
         };
-        let failure = match tokio::time::timeout(timeout, attempt).await {
+        let result = tokio::time::timeout(timeout, attempt).await;
+        let failure = match result {
             Ok(Ok(response)) => return Ok(response.into_inner()),
             Ok(Err(status)) if is_outage(&status) => {
                 Reason::received(&status).status(Code::Unavailable, told(status).to_string())
             }
             Ok(Err(status)) => relayed(status),
-            Err(_) => Status::unavailable(format!("no controller answered within {timeout:?}")),
+            Err(_) => {
+                let silent = self
+                    .addresses
+                    .iter()
+                    .filter(|it| asked.is_empty() || **it == asked);
+                silent.for_each(|address| self.channels.timed_out(address));
+                Status::unavailable(format!("no controller answered within {timeout:?}"))
+            }
         };
-        if needs_reconnect(&failure) {
+        if is_outage(&failure) || needs_reconnect(&failure) {
             *lock(&self.chosen) = None;
         }
         Err(failure)
@@ -157,7 +170,6 @@ impl Controllers {
             };
             let (address, result) = self.hedge_among(others, timeout, send, |_| false).await;
             let (client, response) = result.ok()?;
-            lock(&self.pool).connections.remove(&silent);
             *lock(&self.chosen) = Some((address, client));
             Some(response.into_inner())
         };
@@ -209,7 +221,7 @@ impl Controllers {
     where
         F: Future<Output = Result<T, Status>>,
     {
-        let preferred = lock(&self.pool).preferred.clone();
+        let preferred = lock(&self.preferred).clone();
         order.sort_by_key(|address| *address != preferred);
         let attempt = |address: &String| {
             let (address, request) = (address.clone(), &request);
@@ -222,20 +234,13 @@ impl Controllers {
                         Status::unavailable(format!("controller {address} did not answer within {timeout:?}"))
                     }
                 };
-                if needs_reconnect(&status) {
-                    lock(&self.pool).connections.remove(&address);
-                }
+                self.failed(&address, &status);
                 Err((address, status))
             }
         };
         match first_success(&order, attempt, |(_, status)| is_final(status)).await {
             Some(Ok((address, response))) => {
-                let mut pool = lock(&self.pool);
-                // Those that were asked before it may hang.
-                for passed in order.iter().take_while(|other| **other != address) {
-                    pool.connections.remove(passed);
-                }
-                pool.preferred.clone_from(&address);
+                lock(&self.preferred).clone_from(&address);
                 lock(&LAST_RESPONDER).clone_from(&address);
                 (address, Ok(response))
             }
@@ -299,20 +304,20 @@ impl Controllers {
         self.hedge(Duration::MAX, send, |_| false).await.1
     }
 
+    fn failed(&self, address: &str, status: &Status) {
+        match needs_reconnect(status) {
+            true => self.channels.close(address),
+            false => self.channels.failed(address, status),
+        }
+    }
+
     async fn connection(&self, address: &str) -> Result<Channel, Status> {
-        let cell = Arc::clone(
-            lock(&self.pool)
-                .connections
-                .entry(address.to_owned())
-                .or_default(),
-        );
-        let connected = cell.get_or_try_init(|| connect(address)).await;
-        connected.cloned().map_err(|error| {
+        self.channels.get(address).await.map_err(|error| {
             let mut status = Status::unavailable(format!(
                 "cannot connect to controller {address} (is it running?): {}",
-                with_causes(&error)
+                with_causes(&*error)
             ));
-            status.set_source(Arc::new(error));
+            status.set_source(error);
             status
         })
     }
@@ -326,7 +331,7 @@ fn is_outage(status: &Status) -> bool {
 /// Credentials belong to a connection and may have been renewed, and the server may not be a controller at all.
 fn needs_reconnect(status: &Status) -> bool {
     use Code::{PermissionDenied, Unauthenticated, Unimplemented};
-    is_outage(status) || matches!(status.code(), Unauthenticated | PermissionDenied | Unimplemented)
+    matches!(status.code(), Unauthenticated | PermissionDenied | Unimplemented)
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -46,7 +46,8 @@ use std::time::{Duration, Instant};
 
 use lakebed_agent::layout;
 use lakebed_agent::tenant as tenant_of_up;
-use lakebed_control_client::controller::{Client, connect_any};
+use lakebed_control_client::controller::Client;
+use lakebed_control_client::controllers::Controllers;
 use lakebed_control_client::{listing, lookup};
 use lakebed_placement::Name;
 use lakebed_transport::Security;
@@ -62,7 +63,7 @@ const SLOW: Duration = Duration::from_secs(10);
 /// The controllers wait for up to an hour while the request's queue moves.
 const BRANCH_TIMEOUT: Duration = Duration::from_secs(3700);
 /// An attempt to connect that fails this late has reached a controller, which may be overloaded.
-const UNANSWERED: Duration = Duration::from_secs(5);
+const UNANSWERED: Duration = Duration::from_millis(4500);
 /// How long such attempts are repeated.
 const CONNECT_TIME: Duration = Duration::from_secs(30);
 
@@ -140,10 +141,10 @@ fn safekeeper_count(args: &ClientArgs, given: u32) -> anyhow::Result<u32> {
 
 /// Connects to a controller; returns its address as well.
 pub async fn controller(args: &ClientArgs) -> anyhow::Result<(String, Client)> {
-    let (addresses, first) = (addresses(args)?.0, Instant::now());
+    let (controllers, first) = (Controllers::new(addresses(args)?.0), Instant::now());
     loop {
         let began = Instant::now();
-        match connect_any(&addresses).await {
+        match controllers.connect().await {
             Err(_) if began.elapsed() >= UNANSWERED && first.elapsed() < CONNECT_TIME => {}
             result => return result.map_err(|error| failure(Code::Unavailable, error)),
         }

@@ -276,10 +276,12 @@ fn reports(shared: &Arc<Shared>) -> Router {
 
 async fn readyz(State(shared): State<Arc<Shared>>, request: Parts) -> Response {
     let mut readiness = shared.source.readiness();
-    // The reason can have addresses and TLS errors.
+    let has_token = request.headers.contains_key("authorization");
+    // The reason can have addresses and TLS errors. A probe without credentials is no refusal to be logged.
     if let (Health::Unavailable(reason), Some(ConnectInfo(Client(peer)))) =
         (&mut readiness, request.extensions.get())
-        && check(peer, &request.method, &request.headers).await.is_err()
+        && (!has_token && !peer.is_identified()
+            || check(peer, &request.method, &request.headers).await.is_err())
     {
         let reason = std::mem::replace(reason, "not ready; the node's log has the reason".to_owned());
         let mut withheld = shared.withheld.lock().unwrap_or_else(PoisonError::into_inner);

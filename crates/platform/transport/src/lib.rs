@@ -5,6 +5,7 @@
 #![forbid(unsafe_code)]
 
 mod backoff;
+mod channels;
 mod connect;
 pub mod frame;
 mod listener;
@@ -17,6 +18,7 @@ pub mod stream;
 pub mod version;
 
 pub use backoff::Backoff;
+pub use channels::Channels;
 pub use connect::{
     connect, connect_lazy, connect_with_window, delegated, on_behalf_of, simulate, with_causes,
 };

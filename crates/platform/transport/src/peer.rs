@@ -77,6 +77,11 @@ impl Peer {
         self.security.is_some()
     }
 
+    /// Whether the connection itself has an identity. Unlike [`caller`](Self::caller), this logs no refusal.
+    pub fn is_identified(&self) -> bool {
+        matches!(self.credential, Some(Ok(_)))
+    }
+
     /// Whether it presented a credential that is not valid now.
     pub(crate) fn is_refused(&self) -> bool {
         match (&self.credential, &self.security) {

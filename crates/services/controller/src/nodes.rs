@@ -1,17 +1,13 @@
 //! Connections to safekeepers and pageservers, one per address, and the errors of calls on them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::future::Future;
-use std::sync::Mutex;
 use std::time::Duration;
 
-use lakebed_proto::connect;
 use lakebed_proto::v1::{self, safekeeper_client::SafekeeperClient};
-use lakebed_transport::with_causes;
+use lakebed_transport::{Channels, with_causes};
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
-
-use crate::lock;
 
 /// How long an overloaded node may take for a small request. Keep-alive ends the calls to one that is frozen or cut off much sooner.
 pub(crate) const OVERLOAD_TIMEOUT: Duration = Duration::from_secs(30);
@@ -79,7 +75,7 @@ impl NodeError {
 /// Open connections by address. Bounded by [`keep`](Self::keep): only registered nodes have one.
 #[derive(Debug, Default)]
 pub struct Nodes {
-    channels: Mutex<BTreeMap<String, Channel>>,
+    channels: Channels,
 }
 
 impl Nodes {
@@ -105,11 +101,10 @@ impl Nodes {
             patience,
         };
         let result = result.await.unwrap_or_else(|_| Err(timed_out()));
-        // A connection that failed is made anew: the node may have moved behind the address.
-        if let Err(error) = &result
-            && matches!(error.code(), None | Some(Code::Unavailable | Code::Unknown))
-        {
-            lock(&self.channels).remove(address);
+        match &result {
+            Err(NodeError::TimedOut { .. }) => self.channels.timed_out(address),
+            Err(NodeError::Answered { status, .. }) => self.channels.failed(address, status),
+            _ => {}
         }
         result.map(Response::into_inner)
     }
@@ -126,19 +121,17 @@ impl Nodes {
 
     /// The connection to an address, which is opened if necessary.
     pub async fn channel(&self, address: &str) -> Result<Channel, NodeError> {
-        if let Some(channel) = lock(&self.channels).get(address) {
-            return Ok(channel.clone());
-        }
-        let channel = connect(address).await.map_err(|error| NodeError::Connect {
-            address: address.to_owned(),
-            reason: with_causes(&error),
-        })?;
-        lock(&self.channels).insert(address.to_owned(), channel.clone());
-        Ok(channel)
+        self.channels
+            .get(address)
+            .await
+            .map_err(|error| NodeError::Connect {
+                address: address.to_owned(),
+                reason: with_causes(&*error),
+            })
     }
 
     /// Closes the connections to all other addresses.
     pub fn keep(&self, addresses: &BTreeSet<&str>) {
-        lock(&self.channels).retain(|address, _| addresses.contains(address.as_str()));
+        self.channels.retain(|address| addresses.contains(address));
     }
 }

@@ -39,7 +39,7 @@ async fn a_connection_is_shared_until_it_may_be_the_cause_of_a_failure() {
     for (code, connections) in [
         (Code::Ok, 1),
         (Code::NotFound, 1),
-        (Code::Unavailable, 2),
+        (Code::Unavailable, 1),
         (Code::Unauthenticated, 2),
     ] {
         let (address, accepted) = server();
@@ -105,4 +105,26 @@ async fn a_hedged_call_leaves_a_silent_controller_but_not_one_that_refuses() {
     controllers.call_hedged(LONG, first_hangs).await.unwrap();
     assert_eq!(sent.get(), 2);
     assert_ne!(chosen(), first);
+}
+
+#[tokio::test]
+async fn slow_controllers_get_no_further_connections() {
+    let (addresses, accepted): (Vec<_>, Vec<_>) = (0..2).map(|_| server()).unzip();
+    let controllers = Controllers::new(addresses);
+    for _ in 0..3 {
+        let sent = &Cell::new(0);
+        let first_is_slow = |client| async move {
+            let response = respond(client, Code::Ok).await;
+            if sent.replace(sent.get() + 1) == 0 {
+                std::future::pending::<()>().await;
+            }
+            response
+        };
+        controllers
+            .call_idempotent(LONG, first_is_slow, |_| false)
+            .await
+            .1
+            .unwrap();
+    }
+    assert_eq!(Vec::from_iter(accepted.iter().map(|it| *it.borrow())), [1, 1]);
 }
