@@ -12,6 +12,7 @@ use tonic::Status;
 
 use crate::balance::{self, hosts::Hosts};
 use crate::drain::Drains;
+use crate::overload::{EXCUSED_TIMEOUTS, Signs};
 use crate::peers::{MEMORY, Peers};
 
 const MAX_AGENTS: usize = 10_000;
@@ -41,6 +42,7 @@ pub(crate) struct Agent {
     confirmed: BTreeMap<String, Duration>,
     /// The endpoints that are being moved from it without a takeover, with their generations.
     leaving: BTreeMap<String, (u64, Duration)>,
+    overload: Signs,
 }
 
 impl Agent {
@@ -153,8 +155,12 @@ impl Agents {
     ) -> Result<(), Status> {
         self.peers.check_room(name, MAX_AGENTS, "agents")?;
         let (info, mut claims) = (request.agent.unwrap_or_default(), BTreeMap::new());
+        let mut overload = Signs::default();
         match self.peers.get(name) {
-            Some(known) if known.process == request.process => claims.clone_from(&known.claims),
+            Some(known) if known.process == request.process => {
+                (claims, overload) = (known.claims.clone(), known.overload.clone());
+                overload.heard(self.peers.silence(name), self.peers.now());
+            }
             Some(known) if known.info.address != info.address && self.peers.is_fresh(name) => {
                 return Err(Status::already_exists(format!(
                     "an agent named {name} is already running at {}; give each agent its own `name`",
@@ -183,6 +189,7 @@ impl Agents {
                 .get(name)
                 .map_or(Resources::NONE, |known| known.capacity),
             claims,
+            overload,
             // This heartbeat may have been sent before those starts.
             stranded: confirmed.keys().cloned().collect(),
             confirmed,
@@ -216,6 +223,7 @@ impl Agents {
             }
             if status.state() == EndpointState::Running {
                 self.host_failures.remove(&name);
+                agent.overload.runs(&name);
             } else if is_host_failure {
                 agent.failed_on_host.insert(name.clone());
                 self.host_failures
@@ -380,6 +388,23 @@ impl Agents {
         if let Some(agent) = self.peers.get_mut(agent) {
             agent.confirmed.insert(endpoint.to_owned(), now);
         }
+    }
+
+    pub(crate) fn takes_over(&mut self, agent: &Name, endpoint: &str) {
+        let now = self.peers.now();
+        if let Some(agent) = self.peers.get_mut(agent) {
+            agent.overload.takes_over(endpoint, now);
+        }
+    }
+
+    /// Whether a silent agent may only be [overloaded](crate::overload), and keeps the endpoint's compute for now.
+    pub(crate) fn is_excused(&self, agent: &Name, endpoint: &str) -> bool {
+        self.peers.silence(agent) < EXCUSED_TIMEOUTS * self.peers.timeout()
+            && self.needs_fencing(agent, endpoint)
+            && self
+                .peers
+                .get(agent)
+                .is_some_and(|it| it.overload.excuse(endpoint))
     }
 
     /// Notes a move that will not fence the agent's compute.

@@ -62,6 +62,9 @@ pub fn place(core: &mut Leader, found: Located<'_>) -> Result<Step, Status> {
             }
         }
         Some(agent) if core.agents.peers.is_awaited(agent) => return Ok(Step::Wait),
+        Some(agent) if core.agents.address(agent).is_none() && core.agents.is_excused(agent, name) => {
+            return Ok(Step::Wait);
+        }
         // An agent that has just started is as good as a proven one: it is usually the emptiest.
         _ => core
             .agents
@@ -107,6 +110,9 @@ pub fn place(core: &mut Leader, found: Located<'_>) -> Result<Step, Status> {
 pub(crate) fn assign(agents: &mut Agents, found: Located<'_>, agent: Name, take_over: bool) -> Step {
     if let Some(owner) = found.endpoint.agent.as_ref().filter(|_| !take_over) {
         agents.leave(owner, found.name.as_str(), found.endpoint.generation);
+    }
+    if take_over {
+        agents.takes_over(&agent, found.name.as_str());
     }
     agents.expect(&agent, found.name.as_str(), minimum(found));
     Step::Assign(Box::new(EndpointChange::Assign {

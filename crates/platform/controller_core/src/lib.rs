@@ -26,6 +26,7 @@ pub mod look_back;
 pub mod nodes;
 pub mod operation_info;
 pub mod operations;
+mod overload;
 mod peers;
 pub mod platforms;
 pub mod progress;

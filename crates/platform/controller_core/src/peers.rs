@@ -54,6 +54,10 @@ impl<K: Ord + Clone, V> Peers<K, V> {
         self.now - self.resumed
     }
 
+    pub fn timeout(&self) -> Duration {
+        self.timeouts.down
+    }
+
     pub fn now(&self) -> Duration {
         self.now
     }

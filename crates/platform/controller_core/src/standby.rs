@@ -194,6 +194,7 @@ fn ignores_probes(core: &Leader, address: &str, patience: Duration) -> bool {
 fn is_suspect(core: &Leader, found: Located<'_>) -> bool {
     found.endpoint.agent.as_ref().is_some_and(|owner| {
         is_silent(&core.agents.peers, owner)
+            && !core.agents.is_excused(owner, found.name.as_str())
             && core
                 .agents
                 .address(owner)

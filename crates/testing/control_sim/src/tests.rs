@@ -158,6 +158,7 @@ fn catch(mutants: &[(Mutant, Rule, u64)]) {
 }
 
 #[test]
+#[ignore = "it tests the simulation, not the product: run ./test --full"]
 fn every_mutant_of_storage_is_caught() {
     catch(&MUTANTS[..8]);
 }
@@ -168,11 +169,13 @@ fn every_mutant_of_agents_and_recovery_is_caught() {
 }
 
 #[test]
+#[ignore = "it tests the simulation, not the product: run ./test --full"]
 fn every_mutant_of_operations_is_caught() {
     catch(&MUTANTS[15..28]);
 }
 
 #[test]
+#[ignore = "it tests the simulation, not the product: run ./test --full"]
 fn every_mutant_of_followers_is_caught() {
     catch(&MUTANTS[28..]);
 }

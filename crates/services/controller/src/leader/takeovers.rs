@@ -19,6 +19,16 @@ const AT_ONCE: usize = 64;
 
 /// Logs an assignment. A takeover gets its record only if every controller reads tables.
 pub(super) async fn assign(controller: &Controller, change: EndpointChange) -> Result<Outcome, Status> {
+    // First, because a slow proposal takes effect after its caller has given up.
+    if let EndpointChange::Assign {
+        name,
+        agent,
+        take_over: true,
+        ..
+    } = &change
+    {
+        tracing::info!(endpoint = %name, %agent, "proposing a takeover");
+    }
     match TakeoverChange::of(&change) {
         Some(takeover) if Log::of(controller).begin_tables_if_possible().await? => {
             propose(controller, takeover).await

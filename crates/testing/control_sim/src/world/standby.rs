@@ -197,3 +197,49 @@ fn neither_force_nor_a_failover_waits_for_a_warm_cache() {
         });
     }
 }
+
+#[test]
+fn an_agent_whose_heartbeats_were_late_keeps_its_primary_longer() {
+    for (late, calm, silence, stays) in [
+        (2, 0, 15, true),
+        (2, 0, 22, false),
+        (1, 0, 7, false),
+        (2, 60, 7, false),
+    ] {
+        trial(1, async |_| {
+            for _ in 0..late {
+                cut(&AGENTS[..1]);
+                sleep(Duration::from_millis(2600)).await;
+                site(|s| s.network.down.clear());
+                wait(3).await;
+            }
+            wait(calm).await;
+            freeze(&AGENTS[..1]);
+            wait(silence).await;
+            site(|s| s.network.down.clear());
+            wait(3).await;
+            assert_eq!(host() == Some(AGENTS[0]), stays, "{late} {calm} {silence}");
+        });
+    }
+}
+
+#[test]
+fn an_agent_that_falls_silent_during_a_takeover_may_finish_it() {
+    trial(1, async |standby| {
+        let generation = || site(|s| s.log.state.find_endpoint(MAIN).unwrap().endpoint.generation);
+        let before = generation();
+        freeze(&AGENTS[..1]);
+        while generation() == before {
+            sleep(Duration::from_millis(5)).await;
+        }
+        let after = generation();
+        freeze(&[standby]);
+        wait(12).await;
+        site(|s| s.network.down.clear());
+        wait(20).await;
+        assert_eq!((host(), generation()), (Some(standby), after));
+        freeze(&[standby]);
+        wait(4).await;
+        assert_ne!(generation(), after, "a finished takeover is no excuse");
+    });
+}
