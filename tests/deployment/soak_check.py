@@ -5,6 +5,7 @@ counter with its last token. The ledger at the end of a timeline decides which w
 """
 
 import math
+import re
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
@@ -12,7 +13,8 @@ from typing import NamedTuple
 
 # The quorum lease, and time for the sidecar to stop Postgres.
 STALE_SECONDS = 10 + 2
-KEEP_SESSIONS = ("drain", "handover", "move")
+# These faults may delay the clients of main, but must give them no error.
+KEEP_SESSIONS = re.compile(r"start|(drain|handover|move)-.*|.*-(controller|safekeeper|pageserver|store|warmer)")
 JUDGED_SECONDS = 1800
 GROWTH = 1.2
 SLACK = {"memory": 16, "descriptors": 16, "disk": 48}
@@ -152,8 +154,13 @@ def stalled(events: list[Event], clients: list[str], since: float, until: float)
 def is_expected(failed: Event, faults: list[Fault]) -> bool:
     if failed.wants_replica and "conflict with recovery" in failed.error:
         return True
-    active = [fault for fault in faults if fault.began <= failed.end and failed.start <= fault.recovered]
-    return any(failed.timeline != "main" or not fault.kind.startswith(KEEP_SESSIONS) for fault in active)
+    # Every client has the right password.
+    if "authenticat" in failed.error:
+        return False
+    kinds = [fault.kind for fault in faults if fault.began <= failed.end and failed.start <= fault.recovered]
+    if failed.timeline != "main":
+        return any(kind != "start" for kind in kinds)
+    return any(failed.wants_replica if kind == "crash-reader" else not KEEP_SESSIONS.fullmatch(kind) for kind in kinds)
 
 
 def check(events: list[Event], faults: list[Fault], clients: list[str]) -> Violations:
@@ -241,7 +248,9 @@ def self_test() -> None:
     expect("inherited data changed", *branch(1.6, 1, 2))
     expect("no final ledger", *branch(3, 2)[:-1])
     expect("unexpected error: closed", replace(unknown, start=41, end=42))
-    expect("unexpected error: closed", unknown, fault="drain-agent")
+    for kind in "start", "drain-agent", "freeze-controller", "crash-reader":
+        expect("unexpected error: closed", unknown, fault=kind)
+    expect("unexpected error: cannot authenticate", replace(unknown, error="cannot authenticate"))
     expect("", write(35, 3), ledger(1, 2, 35), clients=("w",))
     expect("no progress", replica(35, 2, 20), clients=("replica",))
 

@@ -251,3 +251,15 @@ fn reset_restore_and_undelete_keep_the_connection_string() {
     });
     assert_eq!(cluster.sql("acme-ci", "show work_mem"), "7MB");
 }
+
+#[test]
+fn a_login_waits_while_the_agent_is_slow_to_read_passwords() {
+    let cluster = Hosted::start(&["a1"]);
+    let mut locker = cluster.client("acme-main");
+    locker.batch_execute("begin; lock pg_authid").unwrap();
+    std::thread::scope(|scope| {
+        // Longer than the timeouts of the two lookups in a login.
+        scope.spawn(|| locker.batch_execute("select pg_sleep(8); commit").unwrap());
+        assert_eq!(cluster.try_client("acme-main").err(), None);
+    });
+}

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, SystemTime};
 
-use anyhow::{Context, anyhow, ensure};
+use anyhow::{Context, ensure};
 use lakebed_control_client::endpoint::{FIRST_XID, is_written_since};
 use lakebed_proto::v1;
 use postgres_protocol::escape::{escape_identifier, escape_literal};
@@ -441,10 +441,15 @@ impl Monitor {
     }
 }
 
+/// Postgres may only be overloaded, so this is no reason to refuse a client.
+#[derive(Debug, thiserror::Error)]
+#[error("Postgres did not answer the agent within {0:?}")]
+pub(super) struct TimedOut(Duration);
+
 async fn within<T>(timeout: Duration, answer: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     tokio::time::timeout(timeout, answer)
         .await
-        .map_err(|_| anyhow!("Postgres did not answer the agent within {timeout:?}"))?
+        .map_err(|_| TimedOut(timeout))?
 }
 
 /// The roles that were created or altered on the compute's own timeline; all, if its branch point has expired.

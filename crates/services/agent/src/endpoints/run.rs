@@ -194,6 +194,7 @@ impl Run {
                      remove the `shim` setting or replace its file"
                         .to_owned(),
                 ),
+                Err(error) if error.is::<super::monitor::TimedOut>() => (0, String::new()),
                 Err(error) => (0, format!("{error:#}")),
             },
         };

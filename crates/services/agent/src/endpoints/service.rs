@@ -104,15 +104,19 @@ impl Agent {
         }
     }
 
-    pub(super) async fn verifier(&self, name: &str, role: &str) -> v1::Verifier {
+    /// A gateway asks again after an error. After an empty verifier, it leaves the check to Postgres.
+    pub(super) async fn verifier(&self, name: &str, role: &str) -> Result<v1::Verifier, Status> {
         let Some(slot) = self.known(name).filter(|_| !role.is_empty()) else {
-            return v1::Verifier::default();
+            return Ok(v1::Verifier::default());
         };
         if let Some(run) = slot.run() {
-            let Ok(roles) = run.roles(role).await else {
-                return v1::Verifier::default();
+            return match run.roles(role).await {
+                Ok(roles) => Ok(verifier(Source::Live, &roles, role)),
+                Err(error) if error.is::<super::monitor::TimedOut>() => {
+                    Err(Status::unavailable(error.to_string()))
+                }
+                Err(_) => Ok(v1::Verifier::default()),
             };
-            return verifier(Source::Live, &roles, role);
         }
         let known = lock(&slot.state)
             .snapshot
@@ -127,9 +131,9 @@ impl Agent {
                     .await
                     .is_some_and(|now| (now.id, now.generation) == of) =>
             {
-                verifier
+                Ok(verifier)
             }
-            _ => v1::Verifier::default(),
+            _ => Ok(v1::Verifier::default()),
         }
     }
 
@@ -225,7 +229,7 @@ impl v1::agent_server::Agent for Service {
     ) -> Result<Response<v1::Verifier>, Status> {
         let request = request.into_inner();
         Ok(Response::new(
-            self.0.verifier(&request.endpoint, &request.role).await,
+            self.0.verifier(&request.endpoint, &request.role).await?,
         ))
     }
 

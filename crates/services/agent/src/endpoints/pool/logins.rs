@@ -29,7 +29,7 @@ impl PoolLogins for Service {
                 check.ticket = run.awake.borrow().ticket;
             }
         }
-        check.verifier = Some(self.0.verifier(&query.endpoint, &query.role).await);
+        check.verifier = Some(self.0.verifier(&query.endpoint, &query.role).await?);
         Ok(Response::new(check))
     }
 }
