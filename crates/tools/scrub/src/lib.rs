@@ -118,8 +118,9 @@ pub async fn scrub_with_progress(
     on_progress: &(dyn Fn(usize, usize) + Sync),
 ) -> Result<Report, ScrubError> {
     let mut report = Report::default();
-    let control = store.list(control::DIRECTORY).await?;
+    let control = store.list_objects(control::DIRECTORY).await?;
     let owners = Owners::read(store, &control).await?;
+    let control = control.into_iter().map(|object| object.path).collect();
     let recoveries = epochs::Recoveries::read(store, control, &mut report.findings).await?;
     let clock = match options.delete_orphans {
         true => orphans::clock(store).await?,
@@ -231,6 +232,7 @@ async fn list(
             }
             match name {
                 _ if is_unused => {}
+                Name::OfTimeline(_) | Name::Wal(_) if owners.is_abandoned(&listed) => {}
                 Name::OfTimeline(directory) => {
                     timelines.insert(directory);
                 }

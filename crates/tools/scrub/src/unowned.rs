@@ -1,14 +1,17 @@
 //! Directories that the controllers do not know. An upload in flight, or a former owner, can write them after a purge.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use lakebed_blobstore::{BlobError, BlobStore, paths};
+use lakebed_blobstore::{BlobError, BlobStore, Listed, paths};
 use lakebed_placement::State;
+use lakebed_placement::recovery::aftermath;
 use lakebed_storage_format::{control, recovery, wal_objects};
-use lakebed_types::TimelineId;
+use lakebed_types::{TenantId, TimelineId};
 
 /// Older backups that are searched for purged timelines, in each cluster.
 const OLDER_BACKUPS: usize = 8;
+/// Allows for the upload of a backup. Nothing is deleted because of it.
+const BACKUP_SECONDS: i64 = 60;
 
 /// What the controllers' backups say about the directories of shards and WAL.
 #[derive(Debug, Default)]
@@ -17,28 +20,32 @@ pub(crate) struct Owners {
     directories: Option<BTreeSet<String>>,
     /// Timelines that an older backup has and the newest lacks. Their IDs are never used again.
     purged: BTreeSet<TimelineId>,
+    live: BTreeSet<TimelineId>,
+    /// When each tenant's newest backup was stored, unless it is being recovered.
+    backed_up: BTreeMap<TenantId, i64>,
 }
 
 impl Owners {
     /// `listed` is the controllers' directory, in path order.
-    pub(crate) async fn read(store: &BlobStore, listed: &[String]) -> Result<Owners, BlobError> {
+    pub(crate) async fn read(store: &BlobStore, listed: &[Listed]) -> Result<Owners, BlobError> {
         let backups: Vec<_> = listed
             .iter()
-            .filter_map(|path| control::parse_path(path))
+            .filter_map(|it| control::parse_path(&it.path))
             .collect();
         let claims: Vec<_> = listed
             .iter()
-            .filter_map(|path| recovery::parse_claim(path))
+            .filter_map(|it| recovery::parse_claim(&it.path))
             .collect();
-        let (mut owners, mut live) = (Owners::default(), BTreeSet::new());
+        let mut owners = Owners::default();
         for versions in backups.chunk_by(|a, b| a.0 == b.0) {
             let Some((&(cluster, epoch, revision), older)) = versions.split_last() else {
                 continue;
             };
-            let Some(newest) = read_state(store, &control::path(cluster, epoch, revision)).await? else {
+            let path = control::path(cluster, epoch, revision);
+            let Some(newest) = read_state(store, &path).await? else {
                 return Ok(Owners::default());
             };
-            live.extend(timelines(&newest));
+            owners.live.extend(timelines(&newest));
             let directories = owners.directories.get_or_insert_default();
             for (id, tenant) in &newest.tenants {
                 for timeline in tenant.timelines.keys() {
@@ -51,6 +58,13 @@ impl Owners {
             if claims.iter().any(|(_, claimed)| claimed.get() > epoch) {
                 continue;
             }
+            if let Some(backup) = listed.iter().find(|it| it.path == path)
+                && aftermath::held_until(&newest, backup.written_unix_s.saturating_mul(1_000_000)).is_none()
+            {
+                owners
+                    .backed_up
+                    .extend(newest.tenants.keys().map(|id| (*id, backup.written_unix_s)));
+            }
             for (_, _, revision) in older
                 .iter()
                 .rev()
@@ -61,12 +75,19 @@ impl Owners {
                 owners.purged.extend(state.iter().flat_map(timelines));
             }
         }
-        owners.purged.retain(|timeline| !live.contains(timeline));
+        owners.purged.retain(|timeline| !owners.live.contains(timeline));
         Ok(owners)
     }
 
     pub(crate) fn is_purged(&self, path: &str) -> bool {
         directory_of(path).is_some_and(|(_, timeline)| self.purged.contains(&timeline))
+    }
+
+    /// Whether a later backup has the object's tenant, but not its timeline. What a purge has left incomplete is not damage.
+    pub(crate) fn is_abandoned(&self, object: &Listed) -> bool {
+        let backed_up = paths::tenant_in(&object.path).and_then(|tenant| self.backed_up.get(&tenant));
+        backed_up.is_some_and(|at| at.saturating_sub(object.written_unix_s) > BACKUP_SECONDS)
+            && directory_of(&object.path).is_some_and(|(_, timeline)| !self.live.contains(&timeline))
     }
 
     /// The object's directory, if no backup has it. That proves no purge: it may be newer than the backups.

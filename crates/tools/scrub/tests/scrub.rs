@@ -682,3 +682,37 @@ async fn abandoned_uploads_of_this_tier_are_orphans() {
         }
     }
 }
+
+#[tokio::test]
+async fn a_late_upload_to_a_purged_branch_is_not_damage() {
+    use lakebed_storage_format::{control, paths};
+
+    let fixture = include_bytes!("../../../../tests/fixtures/controller-state-3.json");
+    let state = lakebed_placement::State::decode(fixture).unwrap();
+    let (&tenant, found) = state.tenants.iter().next().unwrap();
+    let (live, unknown) = (*found.timelines.keys().next().unwrap(), TimelineId([0x77; 16]));
+    for (case, tenant, timeline, seconds, findings) in [
+        ("purged", tenant, unknown, 600, 0),
+        ("perhaps newer than the backup", tenant, unknown, 0, 1),
+        ("live", tenant, live, 600, 1),
+        ("perhaps not recovered", TenantId([0x77; 16]), unknown, 600, 1),
+    ] {
+        let world = World::new();
+        let backup = control::seal(&state.encode().unwrap());
+        world
+            .store
+            .put(&control::path("c", 0, 1), backup.into())
+            .await
+            .unwrap();
+        let manifest = format!(
+            "{}/manifests/{1:016}-{1:016}",
+            paths::timeline(tenant, shard(), timeline),
+            2
+        );
+        world.store.put(&manifest, "unreadable".into()).await.unwrap();
+        age(&world.dir.path().join("store").join(manifest), seconds);
+        let report = world.report(&options()).await;
+        assert_eq!(report.findings.len(), findings, "{case}: {report:?}");
+        assert!(timeline == live || !report.leftovers.is_empty(), "{case}");
+    }
+}
