@@ -75,11 +75,12 @@ impl Follower {
 
     async fn fetch(&self) -> anyhow::Result<Trust> {
         let problem = Security::installed().and_then(|security| security.problem());
-        let request = v1::GetTrustRequest {
+        let request = &v1::GetTrustRequest {
             problem: problem.unwrap_or_default(),
         };
-        let get = |mut client: Client| async move { client.get_trust(request).await };
-        let trust = self.controllers.call(TIMEOUT, get).await.map_err(told)?;
+        let get = |mut client: Client| async move { client.get_trust(request.clone()).await };
+        // A failover may be waiting for the key of a new leader.
+        let trust = self.controllers.call_hedged(TIMEOUT, get).await.map_err(told)?;
         Ok(Trust {
             keys: trust.keys.into_iter().collect(),
             revoked: trust.revoked.into_iter().collect(),

@@ -141,6 +141,8 @@ pub fn plan(core: &mut Leader, state: &State, tables: &Tables) -> Round {
                     .filter(|it| it.agent == agent.as_str() && found.endpoint.agent.as_ref() != Some(agent));
                 reported.unwrap_or_else(|| status(StandbyState::Warming, agent.as_str(), ""))
             }
+            // The choice is not logged yet.
+            None if let Some(agent) = &agent => status(StandbyState::Warming, agent.as_str(), ""),
             None => status(
                 StandbyState::Unplaced,
                 "",
