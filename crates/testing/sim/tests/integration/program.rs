@@ -3,10 +3,9 @@
 use std::process::{Command, Output};
 
 fn sim(arguments: &[&str]) -> (Output, String) {
-    let output = Command::new(env!("CARGO_BIN_EXE_lakebed-sim"))
-        .args(arguments)
-        .output()
-        .unwrap();
+    // Cargo's variable for this path has a hyphen, so the shell of .ci/rustc drops it.
+    let program = std::env::current_exe().unwrap().with_file_name("../lakebed-sim");
+    let output = Command::new(program).args(arguments).output().unwrap();
     let text = String::from_utf8(output.stdout.clone()).unwrap();
     (output, text)
 }
