@@ -58,7 +58,8 @@ pub use unknown::{UnknownError, delete_unknown};
 use unowned::Owners;
 
 const NOT_IN_BACKUPS: &str = "the controllers' newest backup has no such branch or shard: it is new, \
-                              was left out of a recovery, or was written after a purge or split";
+                              was left out of a recovery, or was written after a purge or split; \
+                              unless it is new, it may not have been checked for damage";
 
 /// What is to be done.
 #[derive(Clone, Debug)]

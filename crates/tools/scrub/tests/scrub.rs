@@ -694,10 +694,14 @@ async fn a_late_upload_to_a_purged_branch_is_not_damage() {
     for (case, tenant, timeline, seconds, findings) in [
         ("purged", tenant, unknown, 600, 0),
         ("perhaps newer than the backup", tenant, unknown, 0, 1),
+        ("held", tenant, unknown, 600, 1),
         ("live", tenant, live, 600, 1),
         ("perhaps not recovered", TenantId([0x77; 16]), unknown, 600, 1),
     ] {
-        let world = World::new();
+        let (world, mut state) = (World::new(), state.clone());
+        if case == "held" {
+            lakebed_placement::recovery::aftermath::hold(&mut state, i64::MAX);
+        }
         let backup = control::seal(&state.encode().unwrap());
         world
             .store
