@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
@@ -17,6 +17,8 @@ use crate::{connect, delegated, on_behalf_of};
 
 /// Before this age, only a transport error replaces a channel.
 const MIN_AGE: Duration = Duration::from_secs(10);
+/// The timeouts of [`connect`] are shorter, but do not cover the start of HTTP/2.
+const LONGEST_ATTEMPT: Duration = Duration::from_secs(11);
 
 type Failure = Arc<dyn Error + Send + Sync>;
 /// Empty until it has ended. A channel comes with the time at which it was opened.
@@ -55,8 +57,11 @@ impl Channels {
             tokio::select! {
                 biased;
                 () = sender.closed() => {}
-                result = connect(&address) => {
-                    let result = result.map_err(|error| Arc::new(error) as Failure);
+                result = timeout(LONGEST_ATTEMPT, connect(&address)) => {
+                    let result = match result {
+                        Ok(result) => result.map_err(|error| Arc::new(error) as Failure),
+                        Err(elapsed) => Err(Arc::new(elapsed) as Failure),
+                    };
                     sender.send_replace(Some(result.map(|channel| (channel, Instant::now()))));
                 }
             }
@@ -106,7 +111,7 @@ impl Channels {
 mod tests {
     use std::cell::Cell;
 
-    use tokio::time::{sleep, timeout};
+    use tokio::time::sleep;
 
     use super::*;
 
@@ -154,6 +159,16 @@ mod tests {
             channels.get(address).await.unwrap();
             assert_eq!(HANDSHAKES.get(), handshakes, "{status}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_attempt_that_hangs_is_given_up() {
+        crate::simulate(Some(|_| Box::pin(std::future::pending())));
+        let channels = Channels::default();
+        let ended = timeout(60 * SECOND, channels.get("127.0.0.1:1")).await;
+        ended.unwrap().unwrap_err();
+        with_slow_handshakes();
+        channels.get("127.0.0.1:1").await.unwrap();
     }
 
     #[tokio::test(start_paused = true)]
