@@ -5,6 +5,8 @@
 //! [fencing tokens](lakebed_types::fence) extend that order to calls that were given up or made by an earlier leader.
 
 mod lanes;
+#[cfg(test)]
+mod tests;
 mod tokens;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,9 +14,9 @@ use std::time::Duration;
 
 use lakebed_types::fence::FencingToken;
 
-use crate::plan::timed_out;
+use crate::plan::{Action, timed_out};
 use crate::{Condition, Conditions, Intent, Observed, State, plan};
-use lanes::Lanes;
+use lanes::{Lanes, lane};
 use tokens::{Held, Tokens};
 
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
@@ -121,16 +123,51 @@ impl<E> Scheduler<E> {
         let mut started = Vec::new();
         for (since, intent) in planned.into_iter().filter(|(since, _)| *since <= now) {
             if self.lanes.take(&intent) {
-                let held = match &intent {
-                    Intent::Call(call) => self.tokens.get(call.node),
-                    Intent::Propose(_) => Held::default(),
-                };
-                started.push(Step { intent, held });
+                started.push(self.step(intent));
             } else {
                 self.queued.insert(intent, since);
             }
         }
         started
+    }
+
+    fn step(&self, intent: Intent) -> Step {
+        let held = match &intent {
+            Intent::Call(call) => self.tokens.get(call.node),
+            Intent::Propose(_) => Held::default(),
+        };
+        Step { intent, held }
+    }
+
+    /// As [`finish`](Self::finish), for a caller that will not plan again at once. If a shard has been told of one timeline,
+    /// this starts the call for the next one in the last plan.
+    ///
+    /// Those calls do not depend on each other, and precede all steps of later plans, as if the network had delayed them.
+    pub fn finish_and_continue(
+        &mut self,
+        step: Step,
+        completion: Completion<E>,
+        now: Duration,
+    ) -> Option<Step> {
+        let (ended, is_done) = (step.intent.clone(), matches!(completion, Completion::Done));
+        self.finish(step, completion, now);
+        // A step that was running during the last plan is queued behind itself.
+        self.queued.remove(&ended);
+        if !is_done || !is_creation_on_shard(&ended) {
+            return None;
+        }
+        let (node, freed) = lane(&ended);
+        let candidates = self
+            .queued
+            .iter()
+            .filter(|(intent, _)| lane(intent).0 == node && self.lanes.is_free(intent));
+        // If the node's oldest step is any other, the place stays free for it.
+        let next = candidates.min_by_key(|(_, since)| **since)?.0.clone();
+        if lane(&next).1 != freed || !is_creation_on_shard(&next) || !self.lanes.take(&next) {
+            return None;
+        }
+        self.queued.remove(&next);
+        Some(self.step(next))
     }
 
     /// Records the end of a step.
@@ -172,4 +209,8 @@ impl<E> Scheduler<E> {
     pub fn retries(&self) -> &BTreeMap<Intent, Retry<E>> {
         &self.retries
     }
+}
+
+fn is_creation_on_shard(intent: &Intent) -> bool {
+    matches!(intent, Intent::Call(call) if matches!(call.action, Action::CreateOnShard { .. }))
 }

@@ -53,21 +53,21 @@ pub(crate) async fn run(controller: Arc<Controller>) {
     };
     let (mut status, mut conditions) = (controller.raft.status(), controller.conditions.subscribe());
     loop {
+        while let Some(finished) = reconciler.running.try_join_next() {
+            reconciler.finish(finished);
+        }
         status.mark_unchanged();
         let began = Instant::now();
         let pause = reconciler.start_steps();
-        // Planning blocks the log. In a large cluster, results are gathered for as long as it took.
-        if began.elapsed() > SLOW_PLAN {
-            tokio::time::sleep(began.elapsed()).await;
+        // Planning blocks the log. In a large cluster, a plan therefore lasts for as long as it took.
+        if began.elapsed() > SLOW_PLAN && reconciler.continue_plan(began.elapsed()).await {
+            continue;
         }
         tokio::select! {
             Ok(()) = status.changed() => {}
             Ok(()) = conditions.changed() => {}
             Some(finished) = reconciler.running.join_next() => reconciler.finish(finished),
             () = tokio::time::sleep(pause.unwrap_or(Duration::MAX)) => {}
-        }
-        while let Some(finished) = reconciler.running.try_join_next() {
-            reconciler.finish(finished);
         }
     }
 }
@@ -79,14 +79,41 @@ impl Reconciler {
         let now = self.origin.elapsed();
         // The runtime begins with the task that it was given last, and that is to be the first step: shards, which take longest.
         for step in self.scheduler.start(planned, now).into_iter().rev() {
-            let controller = self.controller.clone();
-            self.running.spawn(async move {
-                let completion = steps::complete(&StepEffects(&controller), &step).await;
-                (step, completion)
-            });
+            self.spawn(step);
         }
         self.show_waiting();
         self.scheduler.next_retry(now).into_iter().chain(deadline).min()
+    }
+
+    fn spawn(&mut self, step: Step) {
+        let controller = self.controller.clone();
+        self.running.spawn(async move {
+            let completion = steps::complete(&StepEffects(&controller), &step).await;
+            (step, completion)
+        });
+    }
+
+    /// Gathers results, and starts the steps that need no new plan. Returns whether any step has ended.
+    async fn continue_plan(&mut self, duration: Duration) -> bool {
+        let (end, mut has_results) = (Instant::now() + duration, false);
+        loop {
+            let finished = tokio::select! {
+                biased;
+                () = tokio::time::sleep_until(end) => return has_results,
+                Some(finished) = self.running.join_next() => finished,
+            };
+            has_results = true;
+            match finished {
+                Ok((step, completion)) => {
+                    self.report(&step.intent, &completion);
+                    let now = self.origin.elapsed();
+                    if let Some(next) = self.scheduler.finish_and_continue(step, completion, now) {
+                        self.spawn(next);
+                    }
+                }
+                Err(error) => self.finish(Err(error)),
+            }
+        }
     }
 
     fn plan(&self) -> (Vec<Intent>, Option<Duration>) {

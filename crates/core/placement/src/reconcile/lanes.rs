@@ -15,14 +15,14 @@ const MAX_RUNNING: usize = 32;
 
 /// What steps under way on one node must not share.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Lane {
+pub(super) enum Lane {
     Shard(TenantId, ShardIdentity),
     Safekeeper(TimelineId),
     Proposal(Command),
 }
 
 /// The node that a step is for, none for the log, and its lane there.
-fn lane(intent: &Intent) -> (Option<NodeId>, Lane) {
+pub(super) fn lane(intent: &Intent) -> (Option<NodeId>, Lane) {
     let call = match intent {
         // If the node could leave and rejoin meanwhile, this would record a timeline that it no longer has.
         Intent::Propose(Command::CreatedOnSafekeeper { timeline, node, .. }) => {
@@ -58,6 +58,12 @@ impl Lanes {
         let (node, lane) = lane(intent);
         let taken = self.0.entry(node).or_default();
         taken.len() < MAX_RUNNING && taken.insert(lane)
+    }
+
+    /// Whether no step holds this one's lane.
+    pub(super) fn is_free(&self, intent: &Intent) -> bool {
+        let (node, lane) = lane(intent);
+        self.0.get(&node).is_none_or(|taken| !taken.contains(&lane))
     }
 
     /// A step has ended.
