@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::controller::Controller;
 use crate::controller::work::BackupStatus;
+use crate::environment::blocking;
 
 /// Backups of a cluster that are kept; up to twice as many exist.
 const KEPT: usize = 8;
@@ -255,22 +256,23 @@ async fn synchronize(controller: &Controller, opened: &mut Opened) -> anyhow::Re
             .map_err(|status| anyhow::anyhow!("{}", status.message()))?;
     }
     let (began, mut pause) = (Instant::now(), Duration::ZERO);
-    let (version, encoded, deletes, exposed_until) = {
+    let (version, snapshot, deletes, exposed_until) = {
         let state = controller.raft.state();
         let version = state.version().cloned().context("the state has no version")?;
-        let encoded = (!versions.contains(&version))
-            .then(|| controller.raft.tables().encode(&state))
-            .transpose()?;
+        let snapshot =
+            (!versions.contains(&version)).then(|| (controller.raft.tables(), State::clone(&state)));
         (
             version,
-            encoded,
+            snapshot,
             has_deletions(&state) || !controller.raft.tables().ancestry().untrimmed(&state).is_empty(),
             state.mask_keys_exposed_until(),
         )
     };
-    if let Some(encoded) = encoded {
-        // Encoding blocks the log, so a large state is stored less often.
+    if let Some((tables, state)) = snapshot {
+        // Copying blocks the log, so a large state is stored less often.
         pause = 4 * began.elapsed();
+        let encoded = blocking(move || tables.encode(&state)).await;
+        let encoded = encoded.context("encoding the state has panicked")??;
         match backups::write(store, &version, &encoded).await {
             // The previous leader's last backup.
             Ok(()) | Err(BlobError::Exists(_)) => {}
