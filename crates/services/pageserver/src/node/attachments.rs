@@ -4,7 +4,7 @@
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -23,6 +23,10 @@ use crate::timeline::history::Kept;
 const ATTACHMENTS: &str = "attachments.json";
 /// When the list is written that nobody waits for.
 const SOON: Duration = Duration::from_millis(100);
+/// The same for the longest lists.
+const LATEST: Duration = Duration::from_secs(5);
+/// Between those two, delayed saves write at this rate.
+const BYTES_PER_MILLISECOND: u64 = 2000;
 
 /// One shard as the controller describes it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -65,6 +69,8 @@ pub(super) struct AttachmentFile {
     table: Arc<ShardTable>,
     /// A delayed save is scheduled.
     scheduled: AtomicBool,
+    /// Size of the last list.
+    bytes: AtomicU64,
     /// Held from the snapshot to the rename, so that an older snapshot cannot replace a newer one.
     writing: Mutex<()>,
 }
@@ -75,6 +81,7 @@ impl AttachmentFile {
             path: data_dir.join(ATTACHMENTS),
             table: table.clone(),
             scheduled: AtomicBool::new(false),
+            bytes: AtomicU64::new(0),
             writing: Mutex::default(),
         })
     }
@@ -84,9 +91,11 @@ impl AttachmentFile {
         if self.scheduled.swap(true, Ordering::Relaxed) {
             return;
         }
-        let file = self.clone();
+        // A long list would otherwise keep a processor busy for as long as branches are being created.
+        let delay = Duration::from_millis(self.bytes.load(Ordering::Relaxed) / BYTES_PER_MILLISECOND);
+        let (file, delay) = (self.clone(), delay.clamp(SOON, LATEST));
         tasks.spawn(async move {
-            shutdown.run_until_cancelled(tokio::time::sleep(SOON)).await;
+            shutdown.run_until_cancelled(tokio::time::sleep(delay)).await;
             if let Err(error) = file.save().await {
                 tracing::warn!(%error, "could not save the list of attachments; after a restart the controller reattaches missing shards");
             }
@@ -109,6 +118,7 @@ impl AttachmentFile {
             source,
         };
         let json = serde_json::to_vec_pretty(&attachments).map_err(|error| failed(error.into()))?;
+        self.bytes.store(json.len() as u64, Ordering::Relaxed);
         atomic::replace(path, &json).map(drop).map_err(failed)
     }
 
