@@ -170,6 +170,26 @@ impl Model {
 }
 
 #[test]
+fn a_new_endpoint_in_the_past_postpones_the_expiry_of_its_backup() {
+    let cluster = Hosted::start(&["a1"]);
+    cluster.sql("acme-main", "create table t ()");
+    let at = format!("--at={}", cluster.sql("acme-main", NOW));
+    cluster.sql("acme-main", "drop table t");
+    cluster.run(&["restore", "acme/main", &at, "--keep-as=old", "--keep-for=1s"]);
+    cluster.run(&["branch", "create", "acme/later", "--ttl=6s"]);
+    wait_until("a later expiry", || {
+        cluster.run(&["endpoint", "create", "then", "--branch=acme/main", &at]);
+        cluster.run(&["endpoint", "delete", "then"]);
+        let deleted = cluster.json(&["branch", "list", "--tenant=acme", "--deleted"]);
+        assert!(
+            deleted.iter().all(|branch| branch["name"] == "later"),
+            "{deleted:?}"
+        );
+        !deleted.is_empty()
+    });
+}
+
+#[test]
 fn every_name_has_the_rows_that_its_clients_saw() {
     use Operation::*;
     let cluster = Hosted::start(&["a1"]);

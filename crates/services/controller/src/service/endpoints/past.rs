@@ -6,13 +6,14 @@ use lakebed_placement::records::succession::NewBranch;
 use lakebed_placement::replicated::Recall;
 use lakebed_placement::replicated::TableChange;
 use lakebed_placement::{Change, Command, Rejection, State};
+use lakebed_proto::convert;
 use lakebed_types::TimelineId;
 use tonic::Status;
 
 use crate::branch_point::BranchPoint;
 use crate::controller::Controller;
 use crate::service::branches::expires;
-use crate::service::{BranchPoints, Log, Result, Views, random_id};
+use crate::service::{BranchPoints, Log, Result, Views, random_id, uses};
 use crate::wire;
 
 /// The TTL of a branch that is created for a temporary endpoint.
@@ -38,6 +39,8 @@ pub(super) async fn host(
         .name
         .with_suffix(&suffix)
         .map_err(|error| Status::internal(error.to_string()))?;
+    // The holder may be a backup that is about to expire, and would take the new endpoint with it.
+    uses::note(controller, Some(&convert::timeline_ref(tenant, point.parent))).await?;
     let existing = log.look(|state| {
         let (_, found) = wire::tenant(state, &tenant.to_string())?;
         if found.name_of(point.parent).is_some() && state.snapshot(point.parent).is_none() {
