@@ -40,13 +40,13 @@ pub struct CommitArgs {
     #[arg(long, default_value_t = 8, value_name = "DURATION", value_parser = lakebed_input::seconds)]
     pub seconds: u64,
     /// Number of measurements of each configuration.
-    #[arg(long, default_value_t = 3)]
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     pub rounds: u32,
     /// Warm-up time of each system, in seconds or with a unit.
     #[arg(long, default_value_t = 6, value_name = "DURATION", value_parser = lakebed_input::seconds)]
     pub warm_up_seconds: u64,
     /// Client counts to measure, separated by commas.
-    #[arg(long, value_delimiter = ',', default_value = "1,8,16,64")]
+    #[arg(long, value_delimiter = ',', default_value = "1,8,16,64", value_parser = clap::value_parser!(u32).range(1..))]
     pub clients: Vec<u32>,
     /// Simulated round-trip time to each WAL receiver, in microseconds; 0 adds no delay.
     #[arg(long, default_value_t = 0)]

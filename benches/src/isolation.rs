@@ -37,7 +37,7 @@ pub struct IsolationArgs {
     #[arg(long, default_value_t = 2, value_name = "DURATION", value_parser = lakebed_input::seconds)]
     pub seconds: u64,
     /// Number of measurements of each configuration.
-    #[arg(long, default_value_t = 11)]
+    #[arg(long, default_value_t = 11, value_parser = clap::value_parser!(u32).range(1..))]
     pub rounds: u32,
     /// pgbench scale factor.
     #[arg(long, default_value_t = 10)]

@@ -195,6 +195,12 @@ pub fn run(args: BenchArgs, as_json: bool) -> LocalBoxFuture<'static, anyhow::Re
     // Boxed here, so that it is compiled with this crate's optimisation level and not with the caller's.
     Box::pin(async move {
         let shutdown = shutdown_on_signals()?;
+        let signal = shutdown.clone();
+        // Most measurements block, and end early only if their child processes get the signal too.
+        tokio::spawn(async move {
+            signal.cancelled().await;
+            eprintln!("stopping after this measurement; another signal stops at once, without cleaning up");
+        });
         let mut tier = tier::PrivateTier::prepare(args.command.tier(), args.command.keep())?;
         let measured = async {
             match &args.command {
@@ -254,11 +260,12 @@ pub fn run(args: BenchArgs, as_json: bool) -> LocalBoxFuture<'static, anyhow::Re
                 BenchCommand::Redo(args) => redo::run(args, &mut tier, &Report::begin("redo", as_json)).await,
             }
         };
-        let result = tokio::select! {
-            result = measured => result,
-            () = shutdown.cancelled() => Err(anyhow::anyhow!("stopped by a signal")),
-        };
+        let result = shutdown.run_until_cancelled(measured).await;
         tier.stop().await;
-        result
+        match result {
+            // Ctrl-C also ends Postgres and pgbench, whose errors would only mislead.
+            Some(result) if result.is_ok() || !shutdown.is_cancelled() => result,
+            _ => Err(anyhow::anyhow!("stopped by a signal")),
+        }
     })
 }

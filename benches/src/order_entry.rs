@@ -37,13 +37,13 @@ pub struct OrderEntryArgs {
     #[arg(long, default_value_t = 5)]
     pub warehouses: u32,
     /// Number of clients.
-    #[arg(long, default_value_t = 8)]
+    #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..))]
     pub clients: u32,
     /// Duration of each measurement, in seconds or with a unit.
     #[arg(long, default_value_t = 30, value_name = "DURATION", value_parser = lakebed_input::seconds)]
     pub seconds: u64,
     /// Number of measurements of each configuration.
-    #[arg(long, default_value_t = 3)]
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     pub rounds: u32,
     /// Checkpoint interval of all systems, in seconds or with a unit.
     #[arg(long, default_value_t = 30, value_name = "DURATION", value_parser = lakebed_input::positive_seconds)]

@@ -2,10 +2,13 @@
 //! The options shorten the runs and select few cases.
 
 use std::collections::BTreeSet;
+use std::io::{BufRead, BufReader};
+use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 
-use lakebed_pgtest::Installation;
+use lakebed_pgtest::{Installation, wait_until};
 use lakebed_tests::{build_dir, lakebed};
+use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::Value;
 
 fn reports_results(name: &str, options: &str) {
@@ -79,5 +82,45 @@ fn every_benchmark_is_listed() {
                 .map(|name| name.replace('-', "_"))
         ),
         NAMES.iter().map(ToString::to_string).collect()
+    );
+}
+
+#[test]
+fn a_benchmark_needs_rounds_and_clients() {
+    for option in ["--rounds=0", "--clients=1,0"] {
+        let mut command = Command::new(build_dir().join("lakebed"));
+        let output = command
+            .args(["bench", "commit", "--pg-bin=/missing", option])
+            .output()
+            .unwrap();
+        assert!(
+            String::from_utf8_lossy(&output.stderr).contains("0 is not in 1.."),
+            "{output:?}"
+        );
+    }
+}
+
+#[test]
+fn an_interrupted_benchmark_names_the_signal() {
+    let mut command = Command::new(build_dir().join("lakebed"));
+    command.args(["bench", "wal-volume", "--pg-bin"]);
+    command.arg(&Installation::default_15().bin_dir);
+    let mut child = command.process_group(0).stderr(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(child.stderr.take().unwrap())
+        .lines()
+        .map(Result::unwrap);
+    assert!(lines.any(|line| line.starts_with("loading")));
+    wait_until("pgbench to start", || {
+        let found = Command::new("pgrep")
+            .args(["-x", "pgbench", "-P", &child.id().to_string()])
+            .output();
+        found.unwrap().status.success()
+    });
+    kill_process_group(Pid::from_child(&child), Signal::INT).unwrap();
+    let rest = Vec::from_iter(lines);
+    assert!(!child.wait().unwrap().success());
+    assert!(
+        rest.iter().any(|line| line == "error: stopped by a signal"),
+        "{rest:?}"
     );
 }
