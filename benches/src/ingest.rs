@@ -33,7 +33,7 @@ pub struct IngestArgs {
     #[arg(long, value_delimiter = ',', default_value = "1,2,4")]
     pub shard_counts: Vec<u8>,
     /// Number of measurements of each configuration.
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, default_value_t = 1)]
     pub rounds: u32,
     /// Save the workload in this directory, or reuse it, so that different builds ingest the same WAL.
     #[arg(long, value_name = "DIR")]
