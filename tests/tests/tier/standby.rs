@@ -209,6 +209,13 @@ fn fail_over_and_back(postgres: Installation, first_user: u32) {
     let second = wait_until_warm(&cluster);
     let first = cluster.show(MAIN)["agent"].as_str().unwrap().to_owned();
     let warmer = warmer(&cluster, &second);
+    let replay_limits = || {
+        cluster.process("p101").status()["replay_limits"]
+            .as_array()
+            .unwrap()
+            .len()
+    };
+    wait_until("the pageserver to flush early", || replay_limits() == 1);
 
     // One of them is the warmer's source.
     for safekeeper in ["s1", "s2", "s3"] {
@@ -272,6 +279,7 @@ fn fail_over_and_back(postgres: Installation, first_user: u32) {
     assert!(files.exists());
     cluster.update(MAIN, &["--standby", "off"]);
     wait_until("the deletion of the standby's files", || !files.exists());
+    wait_until("the usual flushes", || replay_limits() == 0);
 
     // Without a standby, a move warms a cache that is large enough.
     run(

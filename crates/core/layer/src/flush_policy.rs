@@ -9,6 +9,8 @@ use std::time::Duration;
 const UNUSED_PERIODS: u32 = 12;
 /// The limit on unflushed WAL, in memtables, for any number of shards.
 const MAX_WAL_TABLES: u8 = 16;
+/// Under a limit on replay, a bulk load causes at most one extra flush in this time.
+const MIN_REPLAY_AGE: Duration = Duration::from_secs(1);
 
 /// The limits on what a shard keeps unflushed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,6 +26,8 @@ pub struct FlushPolicy {
     pub interval: Duration,
     /// The time without WAL after which a timeline is dormant.
     pub idle: Duration,
+    /// A failover should be fast, so WAL is flushed when it exceeds half of `table_bytes`, for any number of shards.
+    pub limits_replay: bool,
 }
 
 /// What a shard has not flushed yet.
@@ -58,16 +62,20 @@ impl FlushPolicy {
             prompt: Duration::from_secs(30),
             interval: Duration::from_secs(3600),
             idle: Duration::from_secs(30),
+            limits_replay: false,
         }
     }
 
     /// The time until a flush is due if nothing changes: zero for now, and `None` if there is nothing to flush.
     pub fn due_in(&self, unflushed: &Unflushed) -> Option<Duration> {
-        let max_age = match unflushed.awaited || unflushed.wal_bytes >= self.wal_bytes {
-            true => self.prompt.min(self.interval),
-            false => self.interval,
+        let max_age = if self.limits_replay && unflushed.wal_bytes > self.table_bytes / 2 {
+            MIN_REPLAY_AGE
+        } else if unflushed.awaited || unflushed.wal_bytes >= self.wal_bytes {
+            self.prompt
+        } else {
+            self.interval
         };
-        let by_age = max_age.saturating_sub(unflushed.age);
+        let by_age = max_age.min(self.interval).saturating_sub(unflushed.age);
         if unflushed.wal_bytes == 0 {
             // The table has only page images, which cannot form a layer.
             return unflushed.awaited.then_some(by_age);
@@ -112,6 +120,32 @@ mod tests {
             };
             let due = FlushPolicy::new(100).due_in(&unflushed);
             assert_eq!(due, expected.map(Duration::from_secs), "{unflushed:?}");
+        }
+    }
+
+    #[test]
+    fn a_limit_on_replay_does_not_grow_with_the_shards() {
+        // WAL, age, limited; seconds until the flush.
+        let rows = [
+            (50, 3590, true, 10),
+            (51, 0, true, 1),
+            (51, 1, true, 0),
+            (51, 3590, false, 10),
+            (9999, 0, true, 1),
+            (9999, 0, false, 30),
+        ];
+        for (wal_bytes, age, limits_replay, expected) in rows {
+            let policy = FlushPolicy {
+                limits_replay,
+                ..FlushPolicy::for_shards(100, 16)
+            };
+            let unflushed = Unflushed {
+                wal_bytes,
+                age: Duration::from_secs(age),
+                ..Unflushed::default()
+            };
+            let due = policy.due_in(&unflushed);
+            assert_eq!(due, Some(Duration::from_secs(expected)), "{unflushed:?}");
         }
     }
 }

@@ -130,6 +130,14 @@ impl Policies {
             .find_map(|row| row.standby.as_ref())
     }
 
+    /// The timelines whose primary wants a standby.
+    pub fn wanting_standby(&self) -> impl Iterator<Item = (TenantId, TimelineId)> {
+        self.0.iter().filter_map(|(timeline, rows)| {
+            let row = rows.values().find(|row| row.policy.standby)?;
+            Some((row.tenant, *timeline))
+        })
+    }
+
     pub(crate) fn place_standby(&mut self, timeline: TimelineId, agent: Option<Name>) -> Outcome {
         let mut rows = self
             .0

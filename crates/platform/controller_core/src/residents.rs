@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use lakebed_placement::plan::PlacedShard;
 use lakebed_placement::recovery::site_of;
+use lakebed_placement::replicated::Tables;
 use lakebed_placement::{Conditions, NodeRole, Observed, State};
-use lakebed_types::{NodeId, ShardIdentity, TenantId};
+use lakebed_types::{NodeId, ShardIdentity, TenantId, TimelineId};
 
 /// What a pageserver is to hold.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -17,6 +18,8 @@ pub struct Assignment {
     owned: BTreeSet<(TenantId, ShardIdentity)>,
     /// The shards whose layers it caches.
     pub secondaries: BTreeSet<(TenantId, ShardIdentity)>,
+    /// The timelines of its shards that have a standby, and so should have little WAL to replay.
+    pub replay_limits: BTreeSet<(TenantId, TimelineId)>,
 }
 
 /// The assignment of each pageserver.
@@ -90,9 +93,13 @@ pub fn verdict(state: &State, observed: &Observed, node: NodeId, id: TenantId, h
 
 /// The assignments that pageservers have confirmed to this leader.
 #[derive(Default)]
-pub struct Residents(BTreeMap<NodeId, Assignment>);
+pub struct Residents {
+    confirmed: BTreeMap<NodeId, Assignment>,
+    /// An unfinished visit may have changed these, even if their confirmed assignment is wanted again.
+    unsettled: BTreeSet<NodeId>,
+}
 
-/// One update of a pageserver: send its secondaries, list its shards, and have it release some.
+/// One update of a pageserver: send its secondaries, list its shards, have it release some, and send its limits on replay.
 #[non_exhaustive]
 pub struct Visit {
     /// The pageserver.
@@ -104,20 +111,40 @@ pub struct Visit {
 }
 
 impl Residents {
-    /// The running pageservers that have not confirmed their assignments.
+    /// As [`Residents::due_with`], without standbys.
     pub fn due(&mut self, state: &State, conditions: &Conditions) -> Vec<Visit> {
+        self.due_with(state, &Tables::default(), conditions)
+    }
+
+    /// The running pageservers that have not confirmed their assignments.
+    pub fn due_with(&mut self, state: &State, tables: &Tables, conditions: &Conditions) -> Vec<Visit> {
         let mut wanted = assignments(state);
         wanted.retain(|node, _| conditions.of(*node).is_up());
-        self.0.retain(|node, known| {
+        for (tenant, timeline) in tables.policies().wanting_standby() {
+            for (_, placed) in state
+                .tenants
+                .get(&tenant)
+                .into_iter()
+                .flat_map(|it| it.all_shards())
+            {
+                if let Some(assignment) = wanted.get_mut(&placed.node) {
+                    assignment.replay_limits.insert((tenant, timeline));
+                }
+            }
+        }
+        self.confirmed.retain(|node, known| {
             wanted
                 .get(node)
                 .is_some_and(|now| now.incarnation == known.incarnation)
         });
-        wanted.retain(|node, assignment| self.0.get(node) != Some(assignment));
+        wanted.retain(|node, assignment| {
+            self.unsettled.contains(node) || self.confirmed.get(node) != Some(assignment)
+        });
+        self.unsettled = wanted.keys().copied().collect();
         let visit = |(node, assignment)| Visit {
             node,
             assignment,
-            was_absent: !self.0.contains_key(&node),
+            was_absent: !self.confirmed.contains_key(&node),
             must_repeat: false,
         };
         wanted.into_iter().map(visit).collect()
@@ -126,7 +153,8 @@ impl Residents {
     /// Records a visit whose calls have all succeeded.
     pub fn visited(&mut self, visit: Visit) {
         if !visit.must_repeat {
-            self.0.insert(visit.node, visit.assignment);
+            self.unsettled.remove(&visit.node);
+            self.confirmed.insert(visit.node, visit.assignment);
         }
     }
 }
@@ -148,5 +176,45 @@ impl Visit {
             leads && (verdict == Verdict::Release || verdict == Verdict::Unknown && self.was_absent)
         });
         listed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use lakebed_placement::{Command, Condition, Stamped};
+
+    use super::*;
+
+    #[test]
+    fn an_unfinished_visit_is_repeated_when_the_former_assignment_returns() {
+        let node = NodeId(1);
+        let state_with = |address: &str| {
+            let (mut state, role) = (State::default(), NodeRole::Pageserver);
+            let command = Command::RegisterNode {
+                node,
+                role,
+                address: address.to_owned(),
+                incarnation: 1,
+            };
+            let at_unix_micros = 1;
+            state
+                .apply(&Stamped {
+                    at_unix_micros,
+                    command,
+                })
+                .unwrap();
+            state
+        };
+        let (first, second) = (state_with("a:1"), state_with("b:1"));
+        let conditions = Conditions([(node, Condition::Up)].into());
+        let mut residents = Residents::default();
+        let mut visit = |state: &State, succeeds: bool| {
+            let due = residents.due(state, &conditions).pop();
+            due.map(|visit| succeeds.then(|| residents.visited(visit)))
+                .is_some()
+        };
+        assert!(visit(&first, true) && !visit(&first, true));
+        assert!(visit(&second, false));
+        assert!(visit(&first, true) && !visit(&first, true));
     }
 }

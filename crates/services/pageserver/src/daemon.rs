@@ -167,6 +167,7 @@ impl Pageserver {
                 .add_service(crate::standby_feedback::service())
                 .add_service(crate::service::inventory::service(&self.node))
                 .add_service(crate::service::load::service(&self.node))
+                .add_service(crate::service::replay::service(&self.node))
                 .add_service(crate::service::trim::service(&self.node));
             let served = GrpcServer::with_connections(connections)
                 .serve(protect(more.add_service(service), MAX_MESSAGE_BYTES));
@@ -374,6 +375,7 @@ pub fn status_json(node: &Node) -> serde_json::Value {
         "images_wanted": node.images.len(),
         "compaction_paused": node.turns.is_paused(),
         "secondaries": node.secondaries(),
+        "replay_limits": *node.replay_limits.borrow(),
         "timelines": timelines,
     })
 }

@@ -36,7 +36,7 @@ use lakebed_crypto::Keyring;
 use lakebed_fair::FairQueue;
 use lakebed_redo::Managers;
 use lakebed_types::{Generation, Lsn, ShardIdentity, TenantId, TimelineId};
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -159,6 +159,8 @@ pub struct Node {
     pub(crate) provisional: ProvisionalTimelines,
     secondaries: Secondaries,
     pub(crate) flush_interval: Duration,
+    /// The timelines that flush early.
+    pub(crate) replay_limits: watch::Sender<HashSet<(TenantId, TimelineId)>>,
     pub(crate) lags: Lags,
     /// Without it, agents may import nothing.
     pub import_check: std::sync::OnceLock<ImportCheck>,
@@ -222,6 +224,7 @@ impl Node {
             secondaries: Secondaries::new(&table, &storage),
             pages: PageCache::new(shares.page_cache),
             flush_interval: Duration::from_secs(limits.flush_interval_s),
+            replay_limits: watch::Sender::default(),
             hot: HotPages::default(),
             images: ImageQueue::default(),
             config,
@@ -440,6 +443,13 @@ impl Node {
     pub fn set_secondaries(&self, shards: HashSet<ShardKey>) {
         self.metrics.secondary_shards.set(shards.len() as i64);
         self.secondaries.set(shards);
+    }
+
+    /// Replaces the set of timelines that flush early, so that a failover has little WAL to replay.
+    pub fn limit_replay(&self, timelines: HashSet<(TenantId, TimelineId)>) {
+        if *self.replay_limits.borrow() != timelines {
+            self.replay_limits.send_replace(timelines);
+        }
     }
 
     /// The secondaries and their local copies.

@@ -34,6 +34,7 @@ pub(crate) mod load;
 pub(crate) mod page_stream;
 mod pages;
 mod read_point;
+pub(crate) mod replay;
 pub(crate) mod trim;
 
 use read_point::{check_consistent, read_point};

@@ -27,6 +27,9 @@ struct Arguments {
     /// Add daily branches and snapshots.
     #[arg(long)]
     branches: bool,
+    /// Flush as for a branch with a standby.
+    #[arg(long)]
+    standby: bool,
     /// Plan compactions as release 0.2.0 did.
     #[arg(long)]
     released: bool,
@@ -54,6 +57,7 @@ fn main() {
     for workload in Workload::ALL.into_iter().filter(is_wanted) {
         let mut scenario = Scenario::of(workload, arguments.shards, sizes, arguments.days);
         scenario.has_branches = arguments.branches;
+        scenario.flush.limits_replay = arguments.standby;
         scenario.retention = f64::from(arguments.retention_days) * DAY;
         if arguments.released {
             scenario.released_planner_until = f64::INFINITY;

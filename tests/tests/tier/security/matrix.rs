@@ -164,7 +164,7 @@ impl Victim {
             "ComputeLogs" | "PoolLogins" | "PoolSlots" | "ComputeUsage" | "SettingChecks"
             | "UpgradeSteps" => &["a1"],
             "BranchLifetimes" => &["c1", "c2"],
-            "TimelineTrims" => &["p101"],
+            "ReplayLimits" | "TimelineTrims" => &["p101"],
             "BranchHistories" => &["c1", "c2"],
             "Feeds" | "FollowerTasks" | "Followers" | "Platforms" => &["c1", "c2"],
             "ComputePlatforms" | "FeedSteps" | "FeedTasks" => &["a1"],

@@ -117,7 +117,7 @@ pub fn rule(path: &str) -> Option<Rule> {
             Some(rule!(CONTROLLERS))
         }
         ("Meters", "ReadMeter") | ("ShardInventories", "GetShardInventory") => Some(rule!(CONTROLLERS)),
-        ("TimelineTrims", "TrimTimeline") => Some(rule!(CONTROLLERS)),
+        ("TimelineTrims", "TrimTimeline") | ("ReplayLimits", "LimitReplay") => Some(rule!(CONTROLLERS)),
         ("Agent", "Attach" | "GetVerifier") | ("PoolSlots", "SharePools") | ("PoolLogins", "CheckLogin") => {
             Some(rule!(TUNNELS))
         }

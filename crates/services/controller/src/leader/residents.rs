@@ -1,4 +1,4 @@
-//! Tells each pageserver its secondaries, and has it release the shards that have moved away.
+//! Tells each pageserver its secondaries and its limits on replay, and has it release the shards that have moved away.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,6 +7,7 @@ use futures::StreamExt;
 use lakebed_controller_core::residents::{Residents, Visit};
 use lakebed_placement::plan::PlacedShard;
 use lakebed_proto::v1::pageserver_client::PageserverClient;
+use lakebed_proto::v1::replay_limits_client::ReplayLimitsClient;
 use lakebed_proto::{convert, v1};
 use lakebed_types::Generation;
 use tonic::Code;
@@ -26,7 +27,7 @@ pub(super) async fn run(controller: Arc<Controller>) {
         tokio::time::sleep(PAUSE).await;
         applied.mark_unchanged();
         let known = conditions.borrow_and_update().clone();
-        let visits = residents.due(&controller.raft.state(), &known);
+        let visits = residents.due_with(&controller.raft.state(), &controller.raft.tables(), &known);
         if visits.is_empty() {
             tokio::select! {
                 Ok(()) = applied.changed() => {}
@@ -97,5 +98,15 @@ async fn settle(controller: &Controller, visit: &mut Visit) -> Result<(), NodeEr
             .await?;
         tracing::info!(%tenant, %shard, node = %visit.node, "released a shard from its former pageserver");
     }
+    // Last, because release 0.3.0 lacks only this call.
+    let mut request = v1::LimitReplayRequest::default();
+    for &(tenant, timeline) in &visit.assignment.replay_limits {
+        request.timelines.push(convert::timeline_ref(tenant, timeline));
+    }
+    nodes
+        .call(address, TIMEOUT, async |channel| {
+            ReplayLimitsClient::new(channel).limit_replay(request).await
+        })
+        .await?;
     Ok(())
 }

@@ -79,7 +79,7 @@ pub fn execute(s: &mut Site, node: NodeId, call: &Call) -> Option<Result<Reply, 
                 shards: Vec::from_iter(s.nodes.pageservers[&node].list().into_iter().map(load))
             }))
         }
-        "SetSecondaryShards" | "GetShardInventory" | "GetSizes" | "InspectShard" => reply(()),
+        "SetSecondaryShards" | "LimitReplay" | "GetShardInventory" | "GetSizes" | "InspectShard" => reply(()),
         method => panic!("a pageserver has no model of {method}"),
     })
 }

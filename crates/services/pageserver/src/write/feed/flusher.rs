@@ -29,7 +29,7 @@ pub(super) async fn run(node: Arc<Node>, timeline: Arc<Timeline>, stop: Cancella
     let shards = timeline.identity.shard.count().get();
     let mut policy = FlushPolicy::for_shards(node.config.flush_bytes as u64, shards);
     (policy.interval, policy.idle) = (node.flush_interval, node.config.idle());
-    while let Some(cause) = stop.run_until_cancelled(due(&policy, &timeline)).await {
+    while let Some(cause) = stop.run_until_cancelled(due(policy, &node, &timeline)).await {
         timeline.flush_schedule().set_routine(false);
         while let Err(error) = timeline.flush().await {
             if let TimelineError::Manifest(error @ ManifestError::Superseded { .. }) = error {
@@ -59,7 +59,10 @@ pub(super) async fn run(node: Arc<Node>, timeline: Arc<Timeline>, stop: Cancella
 }
 
 /// Returns when the next flush is due.
-async fn due(policy: &FlushPolicy, timeline: &Timeline) -> Cause {
+async fn due(mut policy: FlushPolicy, node: &Node, timeline: &Timeline) -> Cause {
+    let mut limited = node.replay_limits.subscribe();
+    let name = &(timeline.identity.tenant, timeline.identity.timeline);
+    policy.limits_replay = limited.borrow_and_update().contains(name);
     let (mut last_record, mut flushed) = (timeline.watch_last_record(), timeline.watch_disk_consistent());
     let (mut oldest, mut newest) = (None, (timeline.last_record(), Instant::now()));
     loop {
@@ -81,6 +84,7 @@ async fn due(policy: &FlushPolicy, timeline: &Timeline) -> Cause {
             () = std::future::ready(()), if wait == Some(Duration::ZERO) => return Cause::Policy,
             // Another task has flushed.
             Ok(()) = flushed.changed() => oldest = None,
+            Ok(()) = limited.changed() => policy.limits_replay = limited.borrow_and_update().contains(name),
             Ok(()) = last_record.changed() => {}
             () = timeline.flush_schedule().changed() => {}
             () = sleep_until(wait.and_then(|wait| now.checked_add(wait))) => {}

@@ -169,6 +169,25 @@ async fn a_trickle_of_commits_costs_a_few_requests_an_hour() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_limit_on_replay_flushes_early_while_it_lasts() {
+    let (home, store) = (tempfile::tempdir().unwrap(), BlobStore::open("memory:").unwrap());
+    let (node, timeline, _) = start(home.path(), &store).await;
+    let unflushed_after = async |mib: u64| {
+        timeline.publish(Changes::default(), Lsn(timeline.last_record().0 + (mib << 20)));
+        sleep(Duration::from_secs(2)).await;
+        (timeline.last_record().0 - timeline.disk_consistent().0) >> 20
+    };
+    node.limit_replay(HashSet::from([(TENANT, TimelineId([0xee; 16]))]));
+    assert_eq!(unflushed_after(40).await, 40);
+    node.limit_replay(HashSet::from([(TENANT, TIMELINE)]));
+    assert_eq!(unflushed_after(0).await, 0);
+    assert_eq!(unflushed_after(30).await, 30);
+    assert_eq!(unflushed_after(10).await, 0);
+    node.limit_replay(HashSet::new());
+    assert_eq!(unflushed_after(40).await, 40);
+}
+
+#[tokio::test(start_paused = true)]
 async fn files_and_expired_history_are_flushed_promptly() {
     let (home, store) = (tempfile::tempdir().unwrap(), BlobStore::open("memory:").unwrap());
     let (node, timeline, _) = start(home.path(), &store).await;
