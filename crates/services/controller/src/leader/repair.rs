@@ -41,6 +41,9 @@ async fn repair(controller: &Controller, measured: &Notify) {
         );
         let (is_idle, reasons) = (repairs.is_empty(), repairs.reasons().clone());
         let has_probe_failed = repairs.needs_store() && !reaches_store(controller).await;
+        if has_probe_failed {
+            tracing::warn!("object storage did not respond to a probe, which delays the move of shards");
+        }
         let commands = repairs.commands(&mut controller.core(), has_probe_failed);
         for command in commands {
             match controller.raft.propose(command.clone(), PROPOSE_TIMEOUT).await {
