@@ -30,6 +30,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
+use lakebed_blobstore::BlobError;
 use lakebed_crypto::KeyError;
 use lakebed_layer::format::ReadError;
 use lakebed_layer::{LayerDesc, LayerKind};
@@ -455,7 +456,12 @@ impl LayerHandle {
             Ok(downloaded) => downloaded,
             Err(error) => {
                 metrics.download_failures.inc();
-                return Err(self.not_fetched(damage, Arc::new(error)));
+                // A purge or compaction can overtake a prefetch, above all a secondary's. A read reports a real loss.
+                let is_prefetch = urgency == Urgency::WarmUp && !plaintext;
+                return Err(match error {
+                    LayerStoreError::Blob(BlobError::NotFound(_)) if is_prefetch => Arc::new(error),
+                    _ => self.not_fetched(damage, Arc::new(error)),
+                });
             }
         };
         let space = Space::of(disk, self.desc.bytes);

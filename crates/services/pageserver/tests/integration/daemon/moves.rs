@@ -163,3 +163,23 @@ async fn a_secondary_serves_hot_pages_without_a_download() {
     full.stop().await;
     assert_eq!(full.disk.metrics.downloads.get(), 0);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_layer_that_is_deleted_before_a_secondary_has_it_is_no_corruption() {
+    let family = Family::new().await;
+    let owner = idle_owner(&family).await;
+    read_hot_page(&owner).await;
+    owner.stop().await;
+    for path in objects(&family.store).await {
+        if path.contains("/layers/") {
+            family.store.delete(&path).await.unwrap();
+        }
+    }
+    let node = secondary(&family.home.path().join("secondary"), &family.store, None);
+    node.set_secondaries(HashSet::from([(TENANT, shard())]));
+    wait_until("the secondary to give the layers up", || {
+        node.disk.metrics.download_failures.get() > 0 && node.secondaries()[0].hot_layers == 0
+    });
+    node.stop().await;
+    assert_eq!(node.disk.metrics.repair_failures.get(), 0);
+}
