@@ -97,6 +97,16 @@ fn https(
     https_all(cluster, &[(node, method, path, body)], more).remove(0)
 }
 
+/// A node's `/v1/status`, over TLS.
+pub fn node_status(cluster: &Deployment, node: &str) -> Value {
+    let directory = cluster.credentials("admin", "test");
+    let file = |name: &str| directory.join(name).display().to_string();
+    let certificate = ["--cert".into(), file("tls.crt"), "--key".into(), file("tls.key")];
+    let (code, status) = https(cluster, node, ("GET", "/v1/status"), &certificate, None);
+    assert_eq!(code, 200, "{status}");
+    status
+}
+
 /// Node, method, path and body.
 type Request<'a> = (&'a str, &'a str, &'a str, Option<&'a str>);
 

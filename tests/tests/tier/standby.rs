@@ -12,6 +12,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::endpoints::{Hosted, PASSWORD, value};
 use crate::security::neighbours::in_sandbox;
+use crate::security::node_status;
 
 const MAIN: &str = "acme-main";
 /// Of the table `unchanged`, which only the primary's list leads to.
@@ -210,7 +211,7 @@ fn fail_over_and_back(postgres: Installation, first_user: u32) {
     let first = cluster.show(MAIN)["agent"].as_str().unwrap().to_owned();
     let warmer = warmer(&cluster, &second);
     let replay_limits = || {
-        cluster.process("p101").status()["replay_limits"]
+        node_status(&cluster, "p101")["replay_limits"]
             .as_array()
             .unwrap()
             .len()
@@ -234,6 +235,13 @@ fn fail_over_and_back(postgres: Installation, first_user: u32) {
         wait_until("the replay", || cached() >= before + 200 * 8192);
         cluster.process(safekeeper).resume();
     }
+    kill_process(warmer, Signal::STOP).unwrap();
+    wait_until("the report of a frozen warmer", || {
+        let standby = &cluster.show(MAIN)["standby_status"];
+        standby["state"] == "warming" && standby["message"] == "the warmer is slow to respond"
+    });
+    kill_process(warmer, Signal::CONT).unwrap();
+    cluster.refuses(&["endpoint", "suspend", MAIN], "--idle-timeout 5m --standby off");
     change(&cluster);
     wait_until_warm(&cluster);
     let peak_kib: u64 = process_status(warmer, "VmHWM:").parse().unwrap();

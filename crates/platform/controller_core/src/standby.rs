@@ -136,10 +136,14 @@ pub fn plan(core: &mut Leader, state: &State, tables: &Tables) -> Round {
                     .entry(agent.clone())
                     .or_default()
                     .insert(name.clone());
-                let reported = known
-                    .remove(&name)
-                    .filter(|it| it.agent == agent.as_str() && found.endpoint.agent.as_ref() != Some(agent));
-                reported.unwrap_or_else(|| status(StandbyState::Warming, agent.as_str(), ""))
+                match known.remove(&name) {
+                    // The next standby is not chosen before the primary runs.
+                    _ if found.endpoint.agent.as_ref() == Some(agent) => {
+                        status(StandbyState::Warming, "", "the previous standby is taking over")
+                    }
+                    Some(reported) if reported.agent == agent.as_str() => reported,
+                    _ => status(StandbyState::Warming, agent.as_str(), ""),
+                }
             }
             // The choice is not logged yet.
             None if let Some(agent) = &agent => status(StandbyState::Warming, agent.as_str(), ""),

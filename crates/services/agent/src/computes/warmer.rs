@@ -3,6 +3,7 @@
 //! That primary's start does not wait for it: the agent signals the warmer, and the primary collects its files.
 
 use std::convert::Infallible;
+use std::pin::pin;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
@@ -24,6 +25,8 @@ use crate::target::Target;
 const INTERVAL: Duration = Duration::from_millis(500);
 /// A warmer that does not respond or stop for this long is killed.
 const TIMEOUT: Duration = Duration::from_secs(20);
+/// After this long, its last report no longer holds.
+const STALE: Duration = Duration::from_secs(3);
 /// Otherwise its memory would grow with the number of processors.
 const SMALL_PROCESS: [(&str, &str); 2] = [
     ("TOKIO_WORKER_THREADS", "1"),
@@ -166,7 +169,16 @@ impl Computes {
                 .kept
                 .standby_budget(timeline, status.cached_bytes)
                 .min(self.common.local_cache_bytes.unwrap_or(u64::MAX));
-            let response = client.request(WARMER_PATH, Some(budget.into())).await;
+            let mut request = pin!(client.request(WARMER_PATH, Some(budget.into())));
+            let response = match tokio::time::timeout(STALE, &mut request).await {
+                Ok(response) => response,
+                Err(_) => {
+                    status.set_state(StandbyState::Warming);
+                    status.message = "the warmer is slow to respond".to_owned();
+                    report(status.clone());
+                    request.await
+                }
+            };
             if response.is_err() {
                 // If it is exiting, its own error says more.
                 tokio::time::sleep(INTERVAL).await;

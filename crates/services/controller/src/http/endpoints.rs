@@ -89,7 +89,7 @@ struct Standby {
     /// `unplaced`, `warming`, `warm` or `failed`.
     state: String,
     agent: Option<String>,
-    /// Why it is unplaced or has failed.
+    /// Why it is not warm, if there is a cause to name.
     message: Option<String>,
     cached_bytes: u64,
     /// Committed WAL that it has not replayed.

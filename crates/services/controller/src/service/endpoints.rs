@@ -341,8 +341,10 @@ pub async fn control_endpoint(
         .as_ref()
         .is_some_and(|options| options.idle_timeout_ms == 0)
     {
+        let has_standby = controller.core().standbys.all().contains_key(&info.name);
+        let also = if has_standby { " --standby off" } else { "" };
         return Err(Status::failed_precondition(format!(
-            "endpoint {0} is always on; give it an idle timeout first, with `lakebed endpoint update {0} --idle-timeout 5m`",
+            "endpoint {0} is always on; give it an idle timeout first, with `lakebed endpoint update {0} --idle-timeout 5m{also}`",
             info.name
         )));
     } else if !has_agent(&info) {
