@@ -28,14 +28,16 @@ TIMEOUT = 120
 
 FACTS = {
     "round": "",
+    "kind": "",
+    "standby": "",
     "fault": "",
     "host": "",
-    "leader": "the host had the leading controller",
+    "leader": "1 if the host had the leading controller",
     "shards": "shards on the host's pageserver",
 }
 FIGURES = {
     "rate": "commits a second before the fault",
-    "commit": "seconds to the first commit, while one more client is logging in",
+    "commit": "seconds to the first commit, while one more client is logging in; in a move, from the last one before it",
     "rate_90": f"seconds to the start of {STEADY_SECONDS} seconds that each have 90 % of that rate",
     "notice": "seconds until an open session fails, at a gateway without new logins",
     "pages": "pages that the new primary had fetched when all of these had happened",
@@ -152,6 +154,11 @@ class Round:
     def commits_since(self, start: float) -> list[float]:
         return sorted(acknowledged - start for sent, acknowledged, _ in self.commits if sent > start)
 
+    def longest_pause(self, start: float) -> float:
+        """Returns when it began. The last one may still last."""
+        times = [0, *self.commits_since(start), time.monotonic() - start]
+        return start + max(itertools.pairwise(times), key=lambda pair: pair[1] - pair[0])[0]
+
     def warm_up(self) -> float:
         self.spawn(self.stay_connected)
         for client in range(CLIENTS):
@@ -166,17 +173,24 @@ class Round:
 
     def measure(self) -> dict[str, object]:
         rate = self.warm_up()
+        began = time.monotonic()
         subprocess.run(self.options.inject, shell=True, check=True)
         fault, date = time.monotonic(), datetime.now(timezone.utc)
-        self.spawn(self.log_in)
+        if self.options.planned:
+            fault = self.longest_pause(began)
+        else:
+            self.spawn(self.log_in)
         while True:
             times = self.commits_since(fault)
             steady = steady_from(times, 0.9 * rate)
-            if steady and self.noticed:
+            if self.options.planned and (self.errors or self.noticed):
+                sys.exit(f"FAILED: a move ended a session: {set(self.errors)}")
+            if steady and (self.noticed or self.options.planned):
                 break
             if time.monotonic() - fault > TIMEOUT:
                 sys.exit(f"FAILED: no recovery in {TIMEOUT} s: {len(times)} commits, {steady=}, errors {set(self.errors)}")
             time.sleep(0.25)
+        noticed = self.noticed
         self.stop.set()
         for thread in self.threads:
             thread.join(TIMEOUT)
@@ -190,7 +204,7 @@ class Round:
             "rate": round(rate),
             "commit": round(times[0], 2),
             "rate_90": round(steady, 2),
-            "notice": round(self.noticed - fault, 2),
+            **({"notice": round(noticed - fault, 2)} if noticed else {}),
             "each_second": [bisect_left(times, end + 1) - bisect_left(times, end) for end in range(int(times[-1]))],
             "errors": {error: self.errors.count(error) for error in self.errors},
         }
@@ -198,9 +212,15 @@ class Round:
 
 def report() -> None:
     rounds = [json.loads(line) for line in sys.stdin]
-    medians = {name: round(statistics.median(row[name] for row in rounds), 2) for name in FIGURES}
     columns = FACTS | FIGURES
-    for row in [{name: name for name in columns}, *rounds, {"round": "median", **medians}]:
+    rows = [{name: name for name in columns}, *rounds]
+    for kind, standby in dict.fromkeys((row["kind"], row["standby"]) for row in rounds):
+        group = [row for row in rounds if (row["kind"], row["standby"]) == (kind, standby)]
+        summaries: dict[str, Callable[[list[float]], float]] = {"median": statistics.median, "lowest": min, "highest": max}
+        for title, summary in summaries.items():
+            figures = {name: round(summary([row[name] for row in group]), 2) for name in FIGURES if name in group[0]}
+            rows.append({"round": title, "kind": kind, "standby": standby, **figures})
+    for row in rows:
         print("".join(f"{row.get(name, '')!s:>9}" for name in columns))
     print("", *(f"{name}: {meaning}" for name, meaning in columns.items() if meaning), sep="\n")
 
@@ -214,6 +234,7 @@ def main() -> None:
         measure.add_argument(f"--{name}", type=int, required=True)
     for name in "inject", "ledger", "gateway", "quiet-gateway":
         measure.add_argument(f"--{name}", required=True)
+    measure.add_argument("--planned", action="store_true", help="the command is a move, which must end no session")
     options = parser.parse_args()
     if options.command == "report":
         report()
