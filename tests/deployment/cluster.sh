@@ -50,7 +50,7 @@ deploy() {
     STORE=$(store "$1")
     follow "$page" 'Install the package'
     PATH=$work/$1:$PATH follow "$page" Configure "${2:-}"
-    [ "$1" = old ] || give_gateways_a_certificate
+    give_gateways_a_certificate
     "${3:-:}"
     follow "$page" Start
     # The hosts keep these keys, but `configure` refuses a file that was edited.

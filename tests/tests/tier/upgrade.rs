@@ -174,6 +174,12 @@ fn the_third_release_is_upgraded_node_by_node_under_load() {
     assert_eq!(cluster.sql("acme-audit", COUNT), rows);
 }
 
+#[test]
+#[ignore = "compiles the fourth release: run ./test --full"]
+fn the_fourth_release_is_upgraded_node_by_node_under_load() {
+    upgrade_with_endpoints("eb0d878d", |_| {});
+}
+
 /// `prepare` runs while every node has the release's program.
 fn upgrade_with_endpoints(commit: &str, prepare: impl FnOnce(&Hosted)) -> Hosted {
     let released = released_build(commit);
