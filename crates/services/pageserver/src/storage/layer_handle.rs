@@ -30,7 +30,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
-use lakebed_blobstore::BlobError;
 use lakebed_crypto::KeyError;
 use lakebed_layer::format::ReadError;
 use lakebed_layer::{LayerDesc, LayerKind};
@@ -447,7 +446,7 @@ impl LayerHandle {
                 () = hurry.notified() => turn(Urgency::Read).await,
             },
         };
-        let begin = Instant::now();
+        let (begin, is_prefetch) = (Instant::now(), urgency == Urgency::WarmUp && !plaintext);
         let downloaded = self
             .files
             .download(&self.desc, damage.is_some() || plaintext)
@@ -456,12 +455,12 @@ impl LayerHandle {
             Ok(downloaded) => downloaded,
             Err(error) => {
                 metrics.download_failures.inc();
-                // A purge or compaction can overtake a prefetch, above all a secondary's. A read reports a real loss.
-                let is_prefetch = urgency == Urgency::WarmUp && !plaintext;
-                return Err(match error {
-                    LayerStoreError::Blob(BlobError::NotFound(_)) if is_prefetch => Arc::new(error),
-                    _ => self.not_fetched(damage, Arc::new(error)),
-                });
+                // A purge deletes the manifests last, so they cannot tell it from a loss.
+                if error.is_missing_object() && (is_prefetch || !self.files.is_newest_owner().await) {
+                    tracing::warn!(layer = %self.desc.id, %error, "a layer is gone; if no purge or compaction deleted it, `lakebed scrub` reports it");
+                    return Err(Arc::new(error));
+                }
+                return Err(self.not_fetched(damage, Arc::new(error)));
             }
         };
         let space = Space::of(disk, self.desc.bytes);
@@ -497,7 +496,7 @@ impl LayerHandle {
             Some(_) => {}
         }
         self.files.note_opened();
-        if urgency == Urgency::WarmUp && !plaintext {
+        if is_prefetch {
             metrics.warmed.inc();
         }
         Ok(Some(layer))

@@ -27,6 +27,7 @@ use tokio::sync::Notify;
 use super::disk_space::Space;
 pub use super::layer_sink::LayerSink;
 use super::layer_sink::Temporary;
+use super::manifest::{ManifestError, Place};
 use super::scans::Scans;
 use crate::storage::layer_disk::LayerDisk;
 use crate::storage::layer_handle::Fetched;
@@ -136,6 +137,8 @@ pub struct LayerStore {
     remote: String,
     /// Object with the layers that were read lately.
     recent: String,
+    /// `None` for a secondary, or another reader without a generation.
+    manifests: Option<Place>,
     generation: Generation,
     next_number: AtomicU64,
     disk: Arc<LayerDisk>,
@@ -153,7 +156,9 @@ impl LayerStore {
         remote: &str,
         (generation, first_number): (Generation, u64),
     ) -> LayerStore {
+        let timeline = paths::timeline_in(remote).filter(|_| generation != Generation(0));
         LayerStore {
+            manifests: timeline.map(|timeline| Place::in_directory(&store, timeline, remote.to_owned())),
             directory,
             store,
             tenant: paths::tenant_in(remote),
@@ -191,6 +196,15 @@ impl LayerStore {
     /// The branch that the layers belong to.
     pub(crate) fn owner(&self) -> Owner {
         self.owner
+    }
+
+    /// Whether no other node may delete the objects. If object storage does not respond, an owner assumes so.
+    pub(super) async fn is_newest_owner(&self) -> bool {
+        let Some(manifests) = &self.manifests else {
+            return false;
+        };
+        let current = manifests.current(self.generation).await;
+        !matches!(current, Err(ManifestError::Superseded { .. }))
     }
 
     /// The branch that is reading them now, which may be a descendant.

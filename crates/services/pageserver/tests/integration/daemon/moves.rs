@@ -18,6 +18,11 @@ use tokio_util::sync::CancellationToken;
 use crate::daemon::deletion::{Family, node};
 use crate::daemon::node::{TENANT, TIMELINE as ROOT, config, shard};
 
+const HOT_PAGE: PageKey = PageKey::Slru {
+    kind: SlruKind::Clog,
+    page: 0,
+};
+
 fn attachment(generation: u64, timelines: &[TimelineSpec]) -> Attachment {
     Attachment {
         tenant: TENANT,
@@ -54,11 +59,7 @@ async fn objects(store: &BlobStore) -> Vec<String> {
 
 async fn read_hot_page(node: &Node) -> bytes::Bytes {
     let timeline = node.timeline(TENANT, shard(), ROOT).unwrap();
-    let key = PageKey::Slru {
-        kind: SlruKind::Clog,
-        page: 0,
-    };
-    let read = || timeline.page_with(&node.pages, &key, timeline.last_record());
+    let read = || timeline.page_with(&node.pages, &HOT_PAGE, timeline.last_record());
     timeline.obtaining(read).await.unwrap().0
 }
 
@@ -164,17 +165,39 @@ async fn a_secondary_serves_hot_pages_without_a_download() {
     assert_eq!(full.disk.metrics.downloads.get(), 0);
 }
 
+async fn delete_layers(store: &BlobStore) {
+    for path in objects(store).await {
+        if path.contains("/layers/") {
+            store.delete(&path).await.unwrap();
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_the_newest_owner_reports_a_missing_layer_as_lost() {
+    let family = Family::new().await;
+    let former = idle_owner(&family).await;
+    let owner = node(&family.home.path().join("newest"), &family.store);
+    let superseded = former.timeline(TENANT, shard(), ROOT).unwrap();
+    owner.attach(attachment(3, &family.timelines)).await.unwrap();
+    delete_layers(&family.store).await;
+    let newest = owner.timeline(TENANT, shard(), ROOT).unwrap();
+    for (node, timeline, is_lost) in [(former, superseded, false), (owner, newest, true)] {
+        let read = || timeline.page_with(&node.pages, &HOT_PAGE, timeline.last_record());
+        assert!(timeline.obtaining(read).await.is_err());
+        assert!(node.disk.metrics.download_failures.get() > 0);
+        assert_eq!(node.disk.metrics.repair_failures.get() > 0, is_lost);
+        node.stop().await;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_layer_that_is_deleted_before_a_secondary_has_it_is_no_corruption() {
     let family = Family::new().await;
     let owner = idle_owner(&family).await;
     read_hot_page(&owner).await;
     owner.stop().await;
-    for path in objects(&family.store).await {
-        if path.contains("/layers/") {
-            family.store.delete(&path).await.unwrap();
-        }
-    }
+    delete_layers(&family.store).await;
     let node = secondary(&family.home.path().join("secondary"), &family.store, None);
     node.set_secondaries(HashSet::from([(TENANT, shard())]));
     wait_until("the secondary to give the layers up", || {
