@@ -50,6 +50,8 @@ const BATCH_PAGES: usize = 512;
 const BATCH_TIME: Duration = Duration::from_micros(62_500);
 /// The same once the backlog is fetched, and the interval of status updates.
 const TICK: Duration = Duration::from_millis(500);
+/// A status that is older no longer holds: the loop may hang on the disk, while another thread still responds.
+const STALE: Duration = Duration::from_secs(3);
 /// Eviction and replay take turns of this length.
 const EVICTION_TIME: Duration = Duration::from_millis(10);
 const FAILURE_PAUSE: Duration = Duration::from_secs(5);
@@ -61,7 +63,7 @@ const BEHIND_BYTES: u64 = 1 << 30;
 #[derive(Debug, Default)]
 struct Shared {
     budget_bytes: u64,
-    is_warm: bool,
+    warm_until: Option<Instant>,
     cached_bytes: u64,
     lag_bytes: u64,
 }
@@ -85,7 +87,7 @@ impl Warmer {
         let shared = self.shared();
         serde_json::json!({
             "role": "warmer",
-            "warm": shared.is_warm,
+            "warm": shared.warm_until.is_some_and(|until| Instant::now() < until),
             "cached_bytes": shared.cached_bytes,
             "lag_bytes": shared.lag_bytes,
         })
@@ -250,7 +252,8 @@ impl Replay<'_> {
         let lag_bytes = commits.highest().0.saturating_sub(self.end.0);
         shared.lag_bytes = if self.end.is_valid() { lag_bytes } else { 0 };
         shared.cached_bytes = (self.cache.pages() * PAGE_SIZE) as u64;
-        shared.is_warm = is_filled && commits.is_quorum && shared.lag_bytes <= MAX_REMAINDER_BYTES;
+        let is_warm = is_filled && commits.is_quorum && shared.lag_bytes <= MAX_REMAINDER_BYTES;
+        shared.warm_until = is_warm.then(|| Instant::now() + STALE);
         self.cache.limits.pages = usize::try_from(shared.budget_bytes).unwrap_or(usize::MAX) / PAGE_SIZE;
         self.cache.is_behind = shared.lag_bytes > BEHIND_BYTES;
     }
@@ -326,4 +329,18 @@ fn or_warn<T>(result: anyhow::Result<T>, what: &str) -> Option<T> {
     result
         .inspect_err(|error| tracing::warn!(error = format!("{error:#}"), "{what}"))
         .ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_status_that_the_loop_does_not_renew_is_not_warm() {
+        let warmer = Warmer::default();
+        warmer.shared().warm_until = Some(Instant::now() + Duration::from_secs(3600));
+        assert_eq!(warmer.status_json()["warm"], true);
+        warmer.shared().warm_until = Some(Instant::now());
+        assert_eq!(warmer.status_json()["warm"], false);
+    }
 }

@@ -66,12 +66,13 @@ function item(endpoint, mayManage) {
     endpoint.pool_size && ` · pool of ${endpoint.pool_size}`,
   ];
   const reasons = endpoint.awake_because.map((reason) => h("li", {}, prose(reason)));
+  const also = endpoint.standby_status ? " and turn its standby off" : "";
   const controls = [
     button("Edit", () => editEndpoint(endpoint)),
     endpoint.mode === "primary" && button("Set password", () => setPassword(endpoint)),
     isRunning
       ? button("Suspend", () => suspend(endpoint), {
-          disabledBecause: !timeout && "It is always on. Give it an idle timeout first.",
+          disabledBecause: !timeout && `It is always on. Give it an idle timeout${also} first.`,
         })
       : button("Start", () => change("POST", path`/endpoints/${name}/start`)),
     isRunning && button("Restart", () => restartEndpoint(endpoint)),

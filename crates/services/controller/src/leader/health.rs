@@ -46,7 +46,7 @@ pub(super) async fn assess(controller: Arc<Controller>) {
             if before.remove(&finding.process) != Some(summary) {
                 let v1::Problem { what, action } = finding.problem();
                 tracing::warn!("{what}; {action}");
-                // Wakes the repairs, because a sick node keeps its condition.
+                // Wakes the repairs, because the node's condition may not change.
                 controller.conditions.send_modify(|_| {});
             }
             known.insert(finding.process, summary);

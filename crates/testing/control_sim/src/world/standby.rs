@@ -234,7 +234,10 @@ fn an_agent_that_falls_silent_during_a_takeover_may_finish_it() {
         }
         let after = generation();
         freeze(&[standby]);
-        wait(12).await;
+        wait(1).await;
+        let status = site(|s| s.group.leader().core().standbys.all()[MAIN].clone());
+        assert_eq!(status.message, "the previous standby is taking over");
+        wait(11).await;
         site(|s| s.network.down.clear());
         wait(20).await;
         assert_eq!((host(), generation()), (Some(standby), after));
