@@ -105,6 +105,7 @@ def steady_from(times: list[float], rate: float) -> float | None:
 class Round:
     def __init__(self, options: argparse.Namespace) -> None:
         self.options = options
+        self.database: str = options.source or options.gateway
         self.numbers = itertools.count()
         # When each was sent and acknowledged, and its row.
         self.commits: list[tuple[float, float, str]] = []
@@ -127,7 +128,7 @@ class Round:
         interval = CLIENTS / self.options.rate
         while not self.stop.wait(RETRY_PAUSE):
             try:
-                with session(self.options.gateway) as execute:
+                with session(self.database) as execute:
                     due = time.monotonic() + interval * client / CLIENTS
                     while not self.stop.wait(due - time.monotonic()):
                         self.commit(execute, client)
@@ -173,7 +174,7 @@ class Round:
 
     def measure(self) -> dict[str, object]:
         rate = self.warm_up()
-        began = time.monotonic()
+        began, self.database = time.monotonic(), self.options.gateway
         subprocess.run(self.options.inject, shell=True, check=True)
         fault, date = time.monotonic(), datetime.now(timezone.utc)
         if self.options.planned:
@@ -235,6 +236,7 @@ def main() -> None:
     for name in "inject", "ledger", "gateway", "quiet-gateway":
         measure.add_argument(f"--{name}", required=True)
     measure.add_argument("--planned", action="store_true", help="the command is a move, which must end no session")
+    measure.add_argument("--source", help="the server that has the load until the command stops it")
     options = parser.parse_args()
     if options.command == "report":
         report()

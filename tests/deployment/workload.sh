@@ -3,7 +3,7 @@
 # The caller defines `gateways`, which prints the host and port parameters of a connection string.
 
 database() {
-    echo "$(gateways) dbname=postgres@acme-main user=postgres password=$password connect_timeout=20" \
+    echo "$(gateways) dbname=postgres@${endpoint:-acme-main} user=postgres password=$password connect_timeout=20" \
         "tcp_user_timeout=5000 keepalives_idle=2 keepalives_interval=1"
 }
 
