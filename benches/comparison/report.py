@@ -1,6 +1,7 @@
 """The tables of a comparison."""
 
 import itertools
+import json
 import math
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
@@ -49,8 +50,12 @@ def spread(values: list[float], form: str) -> str:
     return f"{median(values):{form}} ({min(values):{form}} to {max(values):{form}})"
 
 
+def divide(own: list[float], other: list[float]) -> list[float]:
+    return [mine / theirs for mine, theirs in zip(own, other, strict=True)]
+
+
 def against(own: list[float], other: list[float]) -> str:
-    ratios = [mine / theirs for mine, theirs in zip(own, other, strict=True)]
+    ratios = divide(own, other)
     return f"{spread(ratios, '.2f')}, {verdict(ratios)}"
 
 
@@ -70,6 +75,17 @@ def print_speeds(row: str, baselines: list[Rounds], builds: list[Rounds]) -> Non
     for own in builds:
         ratios = ("" if own is other else against(own.speeds, other.speeds) for other in [*baselines, builds[0]])
         line("", own.name, spread(own.speeds, form), *ratios)
+
+
+def print_json(row: str, baselines: list[Rounds], builds: list[Rounds]) -> None:
+    for own, other in itertools.product(builds, baselines):
+        ratios = divide(own.speeds, other.speeds)
+        figures = {
+            "per_second": median(own.speeds), "baseline_per_second": median(other.speeds),
+            "ratio": median(ratios), "ratio_lowest": min(ratios), "ratio_highest": max(ratios),
+        }
+        names = {"bench": "compare", "row": row, "program": own.name, "against": other.name}
+        print(json.dumps(names | {name: round(figure, 3) for name, figure in figures.items()}), flush=True)
 
 
 def print_costs(rows: dict[str, list[Rounds]]) -> None:

@@ -72,7 +72,7 @@ class System:
     roots: dict[int, str] = field(default_factory=dict)
     # The ports at which other hosts receive the primary's WAL and requests.
     remote_ports: list[int] = field(default_factory=list)
-    # Restarts a single server, with its files out of the kernel's cache.
+    # Restarts the primary, with its files out of the kernel's cache.
     restart: Callable[[], None] | None = None
 
     def processes(self) -> list[Process]:
@@ -141,9 +141,11 @@ class Servers:
         def restart() -> None:
             run(*self.as_postgres("pg_ctl", name), "stop")
             evict(self.home / name)
-            system.roots = {self.postgres(name, "ready to accept", system.port, settings): "Postgres"}
+            system.roots = {pid: role for pid, role in system.roots.items() if role != "Postgres"}
+            system.roots[self.postgres(name, "ready to accept", system.port, settings)] = "Postgres"
 
-        system.restart = restart if name == "limit" else None
+        # WAL receivers would exit.
+        system.restart = None if name == "stock" else restart
         return system
 
     def postgres(self, name: str, ready: str, port: int, settings: list[str]) -> int:
