@@ -63,8 +63,20 @@ pub fn mount_id(path: &Path) -> Option<u64> {
 /// # Errors
 /// The kernel has failed to write a page of the file, even before it was opened.
 pub fn check_writeback(file: &fs::File) -> io::Result<()> {
+    sync_file(file, libc::SYNC_FILE_RANGE_WAIT_BEFORE)
+}
+
+/// Begins to write a file's changed pages to disk, and does not wait for that.
+///
+/// # Errors
+/// The kernel cannot begin the writes.
+pub fn start_writeback(file: &fs::File) -> io::Result<()> {
+    sync_file(file, libc::SYNC_FILE_RANGE_WRITE)
+}
+
+fn sync_file(file: &fs::File, flags: libc::c_uint) -> io::Result<()> {
     // SAFETY: the descriptor is open, and the call takes no pointer.
-    match unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WAIT_BEFORE) } {
+    match unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, flags) } {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
     }

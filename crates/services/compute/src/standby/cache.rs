@@ -87,6 +87,10 @@ impl<D: Disk> Cache<D> {
         self.pages
     }
 
+    pub(super) fn disk(&mut self) -> &mut D {
+        &mut self.disk
+    }
+
     /// Whether it is close to one of its limits.
     pub(super) fn is_crowded(&self) -> bool {
         let Limits {

@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::cache::{Cache, Limits};
-use super::fetch::Tier;
+use super::fetch::{Fetched, Tier};
 use super::log::{Batch, Log, Mark};
 use super::plan::Plan;
 use super::segments::{self, Segments};
@@ -247,6 +247,16 @@ impl Replay<'_> {
         Ok(())
     }
 
+    fn receive(&mut self, pages: Fetched) -> std::io::Result<()> {
+        // At other times the kernel's delay is welcome, because it merges the changes to a page.
+        let is_filling = pages.len() > BATCH_PAGES / 2;
+        self.cache.receive(pages)?;
+        if is_filling {
+            self.cache.disk().write_back()?;
+        }
+        Ok(())
+    }
+
     /// Takes the budget, and reports the status.
     fn exchange(&mut self, shared: &mut Shared, commits: &Commits, is_filled: bool) {
         let lag_bytes = commits.highest().0.saturating_sub(self.end.0);
@@ -306,7 +316,7 @@ impl Replay<'_> {
                     if pages.is_none() {
                         (has_failed, fetch_at) = (true, Instant::now() + FAILURE_PAUSE);
                     }
-                    self.cache.receive(pages.unwrap_or_default()).context("writing the standby's files")?;
+                    self.receive(pages.unwrap_or_default()).context("writing the standby's files")?;
                 }
                 // A new pass would start at the head of a long list again.
                 () = sleep_until(list_at), if may_read && listing.is_terminated() && plan.is_done() => {
