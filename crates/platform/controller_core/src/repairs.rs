@@ -4,16 +4,21 @@ use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
 
 use lakebed_placement::repair::{is_suspended, weighted_repair};
-use lakebed_placement::{Change, Command, Conditions, Observed, ShardMove, State};
+use lakebed_placement::{Change, Command, Conditions, NodeRole, Observed, ShardMove, State};
 
 use crate::Leader;
 use crate::balance::shard_loads::{ShardLoads, is_rebalancing};
 use crate::balance::shards;
 
+/// No secondary is placed until a lost pageserver has been silent for this many node timeouts. Its downloads would slow the
+/// failover, and the starts that wait for it.
+const SECONDARY_DELAY_TIMEOUTS: u32 = 3;
+
 /// The commands of a round, before the check of object storage.
 pub struct Repairs {
     commands: Vec<Command>,
     reasons: BTreeMap<ShardMove, String>,
+    delays_secondaries: bool,
 }
 
 fn moves(command: &Command) -> &[ShardMove] {
@@ -36,6 +41,7 @@ impl Repairs {
         let mut repairs = Repairs {
             commands: Vec::new(),
             reasons: BTreeMap::new(),
+            delays_secondaries: false,
         };
         let needed = weighted_repair(state, &observed, conditions, is_automatic, Some(loads.extra()));
         repairs.add(needed, |ShardMove { from, .. }| match () {
@@ -49,6 +55,12 @@ impl Repairs {
         }
         drop(observed);
         let core = core();
+        let delay = SECONDARY_DELAY_TIMEOUTS * core.nodes.peers.timeout();
+        repairs.delays_secondaries = state.nodes.iter().any(|(id, node)| {
+            node.role == NodeRole::Pageserver
+                && (conditions.of(*id).is_down() || core.nodes.unresponsive.contains(id))
+                && core.nodes.silence(*id) < delay
+        });
         // A needless move would delay the start that follows an early failover.
         if core
             .nodes
@@ -117,6 +129,10 @@ impl Repairs {
     pub fn commands(mut self, core: &mut Leader, has_probe_failed: bool) -> Vec<Command> {
         if has_probe_failed && self.needs_store() && core.health.doubt_store() {
             self.commands.retain(|command| moves(command).is_empty());
+        }
+        if self.delays_secondaries {
+            self.commands
+                .retain(|command| !matches!(command, Command::Change(Change::PlaceSecondaries { .. })));
         }
         self.commands
     }
