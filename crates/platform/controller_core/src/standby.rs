@@ -12,7 +12,7 @@ use lakebed_placement::repair::relieve;
 use lakebed_placement::replicated::{TableChange, Tables};
 use lakebed_placement::{Change, Command, Condition, Conditions, Name, State};
 use lakebed_proto::v1::{self, EndpointState, StandbyState};
-use lakebed_types::TenantId;
+use lakebed_types::{NodeId, TenantId};
 
 use crate::Leader;
 use crate::endpoints::{self, Step, minimum};
@@ -23,11 +23,22 @@ use crate::platforms::fit;
 /// How long every witness must have heard nothing.
 pub const SILENCE: Duration = Duration::from_millis(1500);
 
+/// How long a new leader waits for a process that it has never heard from, once a quorum has missed the primary. That process may
+/// have been silent during the election too.
+const AFTER_ELECTION: Duration = Duration::from_millis(150);
+
+#[derive(Clone, Copy)]
+struct Probed {
+    /// When it last responded, or else was first probed.
+    since: Duration,
+    has_responded: bool,
+}
+
 /// What the leader has heard.
 #[derive(Default)]
 pub struct Standbys {
-    /// By address: when a probed process last responded, or was first probed.
-    responses: BTreeMap<String, Duration>,
+    /// By address.
+    probed: BTreeMap<String, Probed>,
     /// By endpoint.
     statuses: BTreeMap<String, v1::StandbyStatus>,
     tenants: BTreeSet<TenantId>,
@@ -71,8 +82,8 @@ pub fn status(state: StandbyState, agent: &str, message: &str) -> v1::StandbySta
 
 /// Notes the response to a probe.
 pub fn responded(core: &mut Leader, address: &str) {
-    if let Some(last) = core.standbys.responses.get_mut(address) {
-        *last = core.agents.peers.now();
+    if let Some(probed) = core.standbys.probed.get_mut(address) {
+        (probed.since, probed.has_responded) = (core.agents.peers.now(), true);
     }
 }
 
@@ -115,13 +126,18 @@ pub fn plan(core: &mut Leader, state: &State, tables: &Tables) -> Round {
         nodes.peers.count_outage(&node);
     }
     // The other endpoints of a lost agent need room more than a new standby does.
-    let may_move = !all.is_empty() && !core.agents.peers.is_losing_one(SILENCE);
+    let agents = &core.agents.peers;
+    let may_move = !all.is_empty() && !agents.is_losing_one(SILENCE);
+    let is_new = agents.listening_for() < agents.timeout();
     core.standbys.tenants = all.iter().map(|found| found.tenant.0).collect();
     let (mut round, mut known) = (Round::default(), std::mem::take(&mut core.standbys.statuses));
     round.orders = crate::warming::plan(core, state, tables);
     for found in all {
         let (name, agent) = (found.name.to_string(), choose(core, found, stored(found)));
-        if may_move && agent.as_ref() != stored(found) {
+        // A new leader cannot tell that it is losing an agent which it has never heard from.
+        let is_failing_over =
+            found.endpoint.agent.is_some() && found.endpoint.agent.as_ref() == stored(found);
+        if may_move && !(is_new && is_failing_over) && agent.as_ref() != stored(found) {
             round
                 .changes
                 .push(TableChange::Standby(found.timeline.0, agent.clone()));
@@ -138,7 +154,7 @@ pub fn plan(core: &mut Leader, state: &State, tables: &Tables) -> Round {
                     .insert(name.clone());
                 match known.remove(&name) {
                     // The next standby is not chosen before the primary runs.
-                    _ if found.endpoint.agent.as_ref() == Some(agent) => {
+                    _ if is_failing_over => {
                         status(StandbyState::Warming, "", "the previous standby is taking over")
                     }
                     Some(reported) if reported.agent == agent.as_str() => reported,
@@ -162,38 +178,49 @@ pub fn plan(core: &mut Leader, state: &State, tables: &Tables) -> Round {
         for shard in &found.tenant.1.shards {
             let address = state.address(shard.node);
             round.probes.extend(address.map(str::to_owned));
-            if is_silent(&core.nodes.peers, &shard.node)
-                && address
-                    .is_some_and(|it| ignores_probes(core, it, patience(&core.nodes.peers, &shard.node)))
-            {
+            if address.is_some_and(|it| is_unresponsive(core, shard.node, it, is_failing_over)) {
                 core.nodes.unresponsive.insert(shard.node);
                 round.needs_repair |= !core.nodes.condition(shard.node).is_down();
             }
         }
     }
-    let (responses, now) = (&mut core.standbys.responses, core.agents.peers.now());
-    *responses = round
+    let first = Probed {
+        since: core.agents.peers.now(),
+        has_responded: false,
+    };
+    let probed = &mut core.standbys.probed;
+    *probed = round
         .probes
         .iter()
-        .map(|it| (it.clone(), responses.get(it).copied().unwrap_or(now)))
+        .map(|it| (it.clone(), probed.get(it).copied().unwrap_or(first)))
         .collect();
     round
 }
 
-/// A process that this leader has never heard from may have been silent during the election too.
-fn patience<K: Ord + Clone, V>(peers: &Peers<K, V>, key: &K) -> Duration {
-    peers.get(key).map_or(SILENCE / 2, |_| SILENCE)
+fn is_silent<K: Ord + Clone, V>(peers: &Peers<K, V>, key: &K) -> bool {
+    peers.silence(key) >= peers.get(key).map_or(AFTER_ELECTION, |_| SILENCE)
 }
 
-fn is_silent<K: Ord + Clone, V>(peers: &Peers<K, V>, key: &K) -> bool {
-    peers.silence(key) >= patience(peers, key)
+/// A pageserver has no other witness, so a new leader hurries only once the primary is lost too.
+fn is_unresponsive(core: &Leader, node: NodeId, address: &str, is_failing_over: bool) -> bool {
+    let is_unknown = core
+        .standbys
+        .probed
+        .get(address)
+        .is_some_and(|it| !it.has_responded);
+    let patience = match core.nodes.peers.get(&node) {
+        Some(_) => SILENCE,
+        None if is_failing_over && is_unknown => AFTER_ELECTION,
+        None => SILENCE / 2,
+    };
+    is_silent(&core.nodes.peers, &node) && ignores_probes(core, address, patience)
 }
 
 fn ignores_probes(core: &Leader, address: &str, patience: Duration) -> bool {
     core.standbys
-        .responses
+        .probed
         .get(address)
-        .is_some_and(|last| core.agents.peers.now() - *last >= patience)
+        .is_some_and(|it| core.agents.peers.now() - it.since >= patience)
 }
 
 /// A new leader has no address to probe, so it relies on the safekeepers.
@@ -285,13 +312,18 @@ pub(crate) fn fail_over(core: &Leader, state: &State, conditions: &Conditions) -
         }
         spares.extend((*condition <= Condition::Up).then_some(*node));
     }
+    // A new leader may have heard from a cold pageserver first.
+    let is_awaited = |node| core.nodes.peers.is_awaited(&node) && core.nodes.silence(node) < SILENCE / 2;
     let mut commands = relieve(state, &conditions, &lost, &spares);
     commands.retain_mut(|command| {
         let Command::Change(Change::MoveShards { moves }) = command else {
             return false;
         };
         moves.retain(|it| {
-            core.standbys.tenants.contains(&it.tenant) && !state.tenants[&it.tenant].has_import()
+            let tenant = &state.tenants[&it.tenant];
+            core.standbys.tenants.contains(&it.tenant)
+                && !tenant.has_import()
+                && !tenant.secondary(it.shard.index()).is_some_and(is_awaited)
         });
         !moves.is_empty()
     });

@@ -80,6 +80,8 @@ pub struct Controller {
     pub(crate) password_keys: crate::followers::sources::PasswordKeys,
     /// Wakes the leader's task for followers before its next tick.
     pub(crate) follower_news: tokio::sync::Notify,
+    /// Wakes the leader's task for repairs, even from its pause.
+    pub(crate) repair_news: tokio::sync::Notify,
     pub(crate) providers: Providers,
     pub(crate) backup: watch::Sender<BackupStatus>,
     /// Held across the steps of a change of the Raft group.
@@ -158,6 +160,7 @@ impl Controller {
             mask_keys,
             password_keys: Default::default(),
             follower_news: Default::default(),
+            repair_news: Default::default(),
             providers: Providers::from_environment(),
             backup: watch::Sender::default(),
             changing_members: tokio::sync::Mutex::default(),

@@ -47,7 +47,7 @@ pub(super) async fn assess(controller: Arc<Controller>) {
                 let v1::Problem { what, action } = finding.problem();
                 tracing::warn!("{what}; {action}");
                 // Wakes the repairs, because the node's condition may not change.
-                controller.conditions.send_modify(|_| {});
+                controller.repair_news.notify_one();
             }
             known.insert(finding.process, summary);
         }

@@ -8,6 +8,7 @@ use lakebed_controller_core::repairs::Repairs;
 use lakebed_placement::{Change, Command, Outcome, ShardMove};
 use lakebed_proto::health::ROUND;
 use tokio::sync::Notify;
+use tokio::time::timeout;
 
 use crate::controller::{Controller, PROPOSE_TIMEOUT};
 
@@ -52,8 +53,8 @@ async fn repair(controller: &Controller, measured: &Notify) {
                 Err(error) => tracing::info!(%error, "a repair was not applied; planning again"),
             }
         }
-        tokio::time::sleep(PAUSE).await;
-        if is_idle {
+        let is_urgent = timeout(PAUSE, controller.repair_news.notified()).await.is_ok();
+        if is_idle && !is_urgent {
             // A spare can appear without a change of any condition.
             let has_findings = controller.core().health.findings().next().is_some();
             tokio::select! {
@@ -61,6 +62,7 @@ async fn repair(controller: &Controller, measured: &Notify) {
                 Ok(()) = observed.changed() => {}
                 () = tokio::time::sleep(ROUND), if has_findings => {}
                 () = measured.notified() => {}
+                () = controller.repair_news.notified() => {}
                 _ = conditions.changed() => {}
             }
         }
@@ -72,7 +74,7 @@ async fn reaches_store(controller: &Controller) -> bool {
     let Some(Ok(store)) = address.map(|address| controller.open_store(&address)) else {
         return true;
     };
-    tokio::time::timeout(ROUND / 2, store.ping()).await == Ok(Ok(()))
+    timeout(ROUND / 2, store.ping()).await == Ok(Ok(()))
 }
 
 async fn report(controller: &Controller, command: &Command, reasons: &BTreeMap<ShardMove, String>) {

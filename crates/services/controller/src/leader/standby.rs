@@ -10,6 +10,7 @@ use lakebed_placement::{Name, Outcome};
 use lakebed_proto::v1::control_request::Action;
 use lakebed_proto::v1::standbys_client::StandbysClient;
 use lakebed_proto::v1::{self, EndpointAction, StandbyState};
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -31,6 +32,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) async fn run(controller: Arc<Controller>) {
     // Probes have their own connections, so that they queue behind nothing.
     let (probed, mut calls, mut ordered) = (Arc::new(Nodes::default()), JoinSet::new(), BTreeSet::new());
+    let taken_over = Arc::new(Notify::new());
     for number in (0..ROUNDS_PER_ORDER).cycle() {
         let round = decide(&controller, standby::plan);
         probed.keep(&round.probes.iter().map(String::as_str).collect());
@@ -43,13 +45,13 @@ pub(super) async fn run(controller: Arc<Controller>) {
             .filter(|_| controller.config.auto_repair)
             .take(MAX_SUSPECTS)
         {
-            let controller = controller.clone();
+            let (controller, taken_over) = (controller.clone(), taken_over.clone());
             calls.spawn(async move {
-                let _ = timeout(TIMEOUT, take_over(&controller, &name)).await;
+                let _ = timeout(TIMEOUT, take_over(&controller, &name, &taken_over)).await;
             });
         }
         if round.needs_repair {
-            controller.conditions.send_modify(|_| {});
+            controller.repair_news.notify_one();
         }
         if number == 0 {
             // An agent that has lost its last standby gets an empty list.
@@ -66,7 +68,8 @@ pub(super) async fn run(controller: Arc<Controller>) {
             .map(|it| Log::of(&controller).propose_table(it));
         let _ = futures::future::join(
             timeout(INTERVAL, futures::future::join_all(proposals)),
-            tokio::time::sleep(INTERVAL),
+            // After a takeover, the tenant's shards may be due to move.
+            timeout(INTERVAL, taken_over.notified()),
         )
         .await;
         while calls.try_join_next().is_some() {}
@@ -115,7 +118,7 @@ fn describe(controller: &Controller, name: &str) -> Option<v1::EndpointInfo> {
     Some(controller.describe(controller.find_endpoint(&controller.raft.state(), name).ok()?))
 }
 
-async fn take_over(controller: &Controller, name: &str) -> Option<()> {
+async fn take_over(controller: &Controller, name: &str, taken_over: &Notify) -> Option<()> {
     let (generation, members) = controller.decide(|core, state| {
         let found = core.index.find(state, name).ok()?;
         Some((
@@ -137,6 +140,7 @@ async fn take_over(controller: &Controller, name: &str) -> Option<()> {
         )
     })?;
     (super::takeovers::assign(controller, change).await.ok()? == Outcome::Applied).then_some(())?;
+    taken_over.notify_one();
     let info = describe(controller, name)?;
     tracing::warn!(
         endpoint = name,
