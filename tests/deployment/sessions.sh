@@ -19,6 +19,7 @@ open_sessions() {
     await "the pool" psql "$(database) dbname=postgres@acme-main-pooler" -c 'SELECT 1'
     pgbench --show-script=simple-update 2>&1 | sed 's/^END;/INSERT INTO beats VALUES (:run, :client_id, clock_timestamp());\n&\n\\sleep 200 ms/' >"$work/beat"
     benches=()
+    : >"$work/sessions.out"
     for host in $HOSTS; do
         for endpoint in acme-main acme-main-pooler; do
             pgbench -n -M prepared -c 2 -T 3600 -f "$work/beat" -D "run=${#benches[@]}" >>"$work/sessions.out" 2>>"$work/sessions.log" \
