@@ -18,7 +18,7 @@ const SECONDARY_DELAY_TIMEOUTS: u32 = 3;
 pub struct Repairs {
     commands: Vec<Command>,
     reasons: BTreeMap<ShardMove, String>,
-    delays_secondaries: bool,
+    has_postponed: bool,
 }
 
 fn moves(command: &Command) -> &[ShardMove] {
@@ -41,7 +41,7 @@ impl Repairs {
         let mut repairs = Repairs {
             commands: Vec::new(),
             reasons: BTreeMap::new(),
-            delays_secondaries: false,
+            has_postponed: false,
         };
         let needed = weighted_repair(state, &observed, conditions, is_automatic, Some(loads.extra()));
         repairs.add(needed, |ShardMove { from, .. }| match () {
@@ -56,11 +56,17 @@ impl Repairs {
         drop(observed);
         let core = core();
         let delay = SECONDARY_DELAY_TIMEOUTS * core.nodes.peers.timeout();
-        repairs.delays_secondaries = state.nodes.iter().any(|(id, node)| {
+        let is_failing_over = state.nodes.iter().any(|(id, node)| {
             node.role == NodeRole::Pageserver
                 && (conditions.of(*id).is_down() || core.nodes.unresponsive.contains(id))
                 && core.nodes.silence(*id) < delay
         });
+        if is_failing_over {
+            let commands = &mut repairs.commands;
+            let count = commands.len();
+            commands.retain(|command| !matches!(command, Command::Change(Change::PlaceSecondaries { .. })));
+            repairs.has_postponed = commands.len() < count;
+        }
         // A needless move would delay the start that follows an early failover.
         if core
             .nodes
@@ -74,7 +80,7 @@ impl Repairs {
         }
         if is_automatic {
             repairs.add(
-                crate::standby::fail_over(&core, state, conditions),
+                crate::standby::fail_over(&core, state),
                 |ShardMove { from, .. }| format!("failover: pageserver {from} does not respond"),
             );
         }
@@ -115,6 +121,11 @@ impl Repairs {
         self.commands.is_empty()
     }
 
+    /// Whether the passage of time alone will bring more commands.
+    pub fn has_postponed(&self) -> bool {
+        self.has_postponed
+    }
+
     /// Whether the commands depend on a probe of object storage.
     pub fn needs_store(&self) -> bool {
         self.commands.iter().any(|command| !moves(command).is_empty())
@@ -129,10 +140,6 @@ impl Repairs {
     pub fn commands(mut self, core: &mut Leader, has_probe_failed: bool) -> Vec<Command> {
         if has_probe_failed && self.needs_store() && core.health.doubt_store() {
             self.commands.retain(|command| moves(command).is_empty());
-        }
-        if self.delays_secondaries {
-            self.commands
-                .retain(|command| !matches!(command, Command::Change(Change::PlaceSecondaries { .. })));
         }
         self.commands
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use lakebed_placement::endpoint::{EndpointChange, Located};
 use lakebed_placement::repair::relieve;
 use lakebed_placement::replicated::{TableChange, Tables};
-use lakebed_placement::{Change, Command, Condition, Conditions, Name, State};
+use lakebed_placement::{Change, Command, Condition, Name, State};
 use lakebed_proto::v1::{self, EndpointState, StandbyState};
 use lakebed_types::{NodeId, TenantId};
 
@@ -23,8 +23,8 @@ use crate::platforms::fit;
 /// How long every witness must have heard nothing.
 pub const SILENCE: Duration = Duration::from_millis(1500);
 
-/// How long a new leader waits for a process that it has never heard from, once a quorum has missed the primary. That process may
-/// have been silent during the election too.
+/// The same for a process that a new leader has never heard from. The others' heartbeats were waiting for the election, so they
+/// arrive at once.
 const AFTER_ELECTION: Duration = Duration::from_millis(150);
 
 #[derive(Clone, Copy)]
@@ -37,6 +37,10 @@ struct Probed {
 /// What the leader has heard.
 #[derive(Default)]
 pub struct Standbys {
+    /// Whether the previous leader passed on the leadership. No heartbeat was waiting then.
+    pub follows_transfer: bool,
+    /// The tenants whose primary this leader has taken from an agent that it never heard from.
+    lost_in_election: BTreeSet<TenantId>,
     /// By address.
     probed: BTreeMap<String, Probed>,
     /// By endpoint.
@@ -59,6 +63,14 @@ impl Standbys {
         {
             *known = status;
         }
+    }
+
+    fn is_silent<K: Ord + Clone, V>(&self, peers: &Peers<K, V>, key: &K) -> bool {
+        let patience = match peers.get(key) {
+            None if !self.follows_transfer => AFTER_ELECTION,
+            _ => SILENCE,
+        };
+        peers.silence(key) >= patience
     }
 
     pub(crate) fn problems(&self) -> impl Iterator<Item = v1::Problem> {
@@ -101,6 +113,8 @@ pub struct Round {
     pub suspects: Vec<String>,
     /// Whether shards wait for a round of repairs.
     pub needs_repair: bool,
+    /// Whether that is new.
+    pub has_lost_pageserver: bool,
 }
 
 /// To be called several times a second.
@@ -116,11 +130,11 @@ pub fn plan(core: &mut Leader, state: &State, tables: &Tables) -> Round {
     for &found in &all {
         stored(found).inspect(|agent| core.agents.stand_by(agent, found.name.as_str(), minimum(found)));
     }
-    let nodes = &mut core.nodes;
+    let (nodes, standbys) = (&mut core.nodes, &core.standbys);
     for node in Vec::from_iter(
         nodes
             .unresponsive
-            .extract_if(.., |node| !is_silent(&nodes.peers, node)),
+            .extract_if(.., |node| !standbys.is_silent(&nodes.peers, node)),
     ) {
         // Otherwise its shards would return at once.
         nodes.peers.count_outage(&node);
@@ -175,13 +189,11 @@ pub fn plan(core: &mut Leader, state: &State, tables: &Tables) -> Round {
             .probes
             .extend(owner.and_then(|it| core.agents.address(it)).map(str::to_owned));
         round.suspects.extend(is_suspect(core, found).then_some(name));
-        for shard in &found.tenant.1.shards {
-            let address = state.address(shard.node);
-            round.probes.extend(address.map(str::to_owned));
-            if address.is_some_and(|it| is_unresponsive(core, shard.node, it, is_failing_over)) {
-                core.nodes.unresponsive.insert(shard.node);
-                round.needs_repair |= !core.nodes.condition(shard.node).is_down();
-            }
+        round.has_lost_pageserver |= check_pageservers(core, state, found);
+        for node in found.tenant.1.shards.iter().map(|shard| shard.node) {
+            round.probes.extend(state.address(node).map(str::to_owned));
+            round.needs_repair |=
+                core.nodes.unresponsive.contains(&node) && !core.nodes.condition(node).is_down();
         }
     }
     let first = Probed {
@@ -197,12 +209,21 @@ pub fn plan(core: &mut Leader, state: &State, tables: &Tables) -> Round {
     round
 }
 
-fn is_silent<K: Ord + Clone, V>(peers: &Peers<K, V>, key: &K) -> bool {
-    peers.silence(key) >= peers.get(key).map_or(AFTER_ELECTION, |_| SILENCE)
+/// Marks the unresponsive pageservers of the endpoint's tenant, and returns whether one is new. To be called after a [`take_over`].
+pub fn check_pageservers(core: &mut Leader, state: &State, found: Located<'_>) -> bool {
+    let is_primary_lost = core.standbys.lost_in_election.contains(&found.tenant.0);
+    let mut is_new = false;
+    for node in found.tenant.1.shards.iter().map(|shard| shard.node) {
+        let address = state.address(node);
+        if address.is_some_and(|it| is_unresponsive(core, node, it, is_primary_lost)) {
+            is_new |= core.nodes.unresponsive.insert(node);
+        }
+    }
+    is_new
 }
 
 /// A pageserver has no other witness, so a new leader hurries only once the primary is lost too.
-fn is_unresponsive(core: &Leader, node: NodeId, address: &str, is_failing_over: bool) -> bool {
+fn is_unresponsive(core: &Leader, node: NodeId, address: &str, is_primary_lost: bool) -> bool {
     let is_unknown = core
         .standbys
         .probed
@@ -210,10 +231,10 @@ fn is_unresponsive(core: &Leader, node: NodeId, address: &str, is_failing_over: 
         .is_some_and(|it| !it.has_responded);
     let patience = match core.nodes.peers.get(&node) {
         Some(_) => SILENCE,
-        None if is_failing_over && is_unknown => AFTER_ELECTION,
+        None if is_primary_lost && is_unknown => AFTER_ELECTION,
         None => SILENCE / 2,
     };
-    is_silent(&core.nodes.peers, &node) && ignores_probes(core, address, patience)
+    core.standbys.is_silent(&core.nodes.peers, &node) && ignores_probes(core, address, patience)
 }
 
 fn ignores_probes(core: &Leader, address: &str, patience: Duration) -> bool {
@@ -226,7 +247,7 @@ fn ignores_probes(core: &Leader, address: &str, patience: Duration) -> bool {
 /// A new leader has no address to probe, so it relies on the safekeepers.
 fn is_suspect(core: &Leader, found: Located<'_>) -> bool {
     found.endpoint.agent.as_ref().is_some_and(|owner| {
-        is_silent(&core.agents.peers, owner)
+        core.standbys.is_silent(&core.agents.peers, owner)
             && !core.agents.is_excused(owner, found.name.as_str())
             && core
                 .agents
@@ -289,6 +310,10 @@ pub fn take_over(core: &mut Leader, tables: &Tables, found: Located<'_>) -> Opti
     let is_awaited =
         |agent: &Name| core.agents.peers.is_awaited(agent) && core.agents.peers.silence(agent) < SILENCE;
     let agent = best(core, found).filter(|_| is_suspect(core, found) && !standby.is_some_and(is_awaited))?;
+    let owner = found.endpoint.agent.as_ref();
+    if owner.is_some_and(|it| core.agents.peers.is_awaited(it)) {
+        core.standbys.lost_in_election.insert(found.tenant.0);
+    }
     match endpoints::assign(&mut core.agents, found, agent, true) {
         Step::Assign(change) => Some(*change),
         _ => None,
@@ -296,18 +321,20 @@ pub fn take_over(core: &mut Leader, tables: &Tables, found: Located<'_>) -> Opti
 }
 
 /// Moves the shards of tenants with a standby off the pageservers that are unresponsive, but not down yet.
-pub(crate) fn fail_over(core: &Leader, state: &State, conditions: &Conditions) -> Vec<Command> {
+pub(crate) fn fail_over(core: &Leader, state: &State) -> Vec<Command> {
+    // The published ones may not show the first heartbeat of a secondary yet.
+    let mut conditions = core.nodes.conditions(state);
     let lost = BTreeSet::from_iter(
         core.nodes
             .unresponsive
             .iter()
             .copied()
-            .filter(|it| !conditions.of(*it).is_down() && is_silent(&core.nodes.peers, it)),
+            .filter(|it| !conditions.of(*it).is_down() && core.standbys.is_silent(&core.nodes.peers, it)),
     );
-    let (mut conditions, mut spares) = (conditions.clone(), BTreeSet::new());
+    let mut spares = BTreeSet::new();
     for (node, condition) in &mut conditions.0 {
         // So nothing moves if most nodes have fallen silent.
-        if is_silent(&core.nodes.peers, node) {
+        if core.standbys.is_silent(&core.nodes.peers, node) {
             *condition = Condition::Down;
         }
         spares.extend((*condition <= Condition::Up).then_some(*node));

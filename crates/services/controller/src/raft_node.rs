@@ -166,6 +166,8 @@ struct Published {
     /// The leader that the driver knows, even if it is hidden.
     leader: AtomicU64,
     hidden_leader: AtomicU64,
+    /// The last term that a leader asked this member to campaign for.
+    transferred_term: AtomicU64,
 }
 
 impl Published {
@@ -361,6 +363,12 @@ impl RaftNode {
             published.turns.load(Ordering::Relaxed),
             published.leader.load(Ordering::Relaxed),
         )
+    }
+
+    /// Whether this member got the term from the previous leader, without an election timeout.
+    pub(crate) fn was_transferred(&self, term: u64) -> bool {
+        let published = self.published.upgrade().unwrap_or_default();
+        published.transferred_term.load(Ordering::Relaxed) == term
     }
 
     /// Makes the status show no leader in place of this one, even while the driver is stalled; 0 ends that. The member

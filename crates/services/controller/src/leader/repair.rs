@@ -41,6 +41,7 @@ async fn repair(controller: &Controller, measured: &Notify) {
             controller.config.auto_repair,
         );
         let (is_idle, reasons) = (repairs.is_empty(), repairs.reasons().clone());
+        let has_postponed = repairs.has_postponed();
         let has_probe_failed = repairs.needs_store() && !reaches_store(controller).await;
         if has_probe_failed {
             tracing::warn!("object storage did not respond to a probe, which delays the move of shards");
@@ -60,7 +61,7 @@ async fn repair(controller: &Controller, measured: &Notify) {
             tokio::select! {
                 Ok(()) = applied.changed() => {}
                 Ok(()) = observed.changed() => {}
-                () = tokio::time::sleep(ROUND), if has_findings => {}
+                () = tokio::time::sleep(ROUND), if has_findings || has_postponed => {}
                 () = measured.notified() => {}
                 () = controller.repair_news.notified() => {}
                 _ = conditions.changed() => {}

@@ -10,7 +10,6 @@ use lakebed_placement::{Name, Outcome};
 use lakebed_proto::v1::control_request::Action;
 use lakebed_proto::v1::standbys_client::StandbysClient;
 use lakebed_proto::v1::{self, EndpointAction, StandbyState};
-use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -32,7 +31,6 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) async fn run(controller: Arc<Controller>) {
     // Probes have their own connections, so that they queue behind nothing.
     let (probed, mut calls, mut ordered) = (Arc::new(Nodes::default()), JoinSet::new(), BTreeSet::new());
-    let taken_over = Arc::new(Notify::new());
     for number in (0..ROUNDS_PER_ORDER).cycle() {
         let round = decide(&controller, standby::plan);
         probed.keep(&round.probes.iter().map(String::as_str).collect());
@@ -45,13 +43,15 @@ pub(super) async fn run(controller: Arc<Controller>) {
             .filter(|_| controller.config.auto_repair)
             .take(MAX_SUSPECTS)
         {
-            let (controller, taken_over) = (controller.clone(), taken_over.clone());
+            let controller = controller.clone();
             calls.spawn(async move {
-                let _ = timeout(TIMEOUT, take_over(&controller, &name, &taken_over)).await;
+                let _ = timeout(TIMEOUT, take_over(&controller, &name)).await;
             });
         }
-        if round.needs_repair {
+        if round.has_lost_pageserver {
             controller.repair_news.notify_one();
+        } else if round.needs_repair {
+            controller.conditions.send_modify(|_| {});
         }
         if number == 0 {
             // An agent that has lost its last standby gets an empty list.
@@ -68,8 +68,7 @@ pub(super) async fn run(controller: Arc<Controller>) {
             .map(|it| Log::of(&controller).propose_table(it));
         let _ = futures::future::join(
             timeout(INTERVAL, futures::future::join_all(proposals)),
-            // After a takeover, the tenant's shards may be due to move.
-            timeout(INTERVAL, taken_over.notified()),
+            tokio::time::sleep(INTERVAL),
         )
         .await;
         while calls.try_join_next().is_some() {}
@@ -118,7 +117,7 @@ fn describe(controller: &Controller, name: &str) -> Option<v1::EndpointInfo> {
     Some(controller.describe(controller.find_endpoint(&controller.raft.state(), name).ok()?))
 }
 
-async fn take_over(controller: &Controller, name: &str, taken_over: &Notify) -> Option<()> {
+async fn take_over(controller: &Controller, name: &str) -> Option<()> {
     let (generation, members) = controller.decide(|core, state| {
         let found = core.index.find(state, name).ok()?;
         Some((
@@ -133,14 +132,14 @@ async fn take_over(controller: &Controller, name: &str, taken_over: &Notify) -> 
         .then_some(())?;
     let change = decide(controller, |core, state, tables| {
         let found = core.index.find(state, name).ok();
-        standby::take_over(
-            core,
-            tables,
-            found.filter(|it| it.endpoint.generation == generation)?,
-        )
+        let found = found.filter(|it| it.endpoint.generation == generation)?;
+        let change = standby::take_over(core, tables, found)?;
+        if standby::check_pageservers(core, state, found) {
+            controller.repair_news.notify_one();
+        }
+        Some(change)
     })?;
     (super::takeovers::assign(controller, change).await.ok()? == Outcome::Applied).then_some(())?;
-    taken_over.notify_one();
     let info = describe(controller, name)?;
     tracing::warn!(
         endpoint = name,

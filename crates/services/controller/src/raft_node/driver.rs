@@ -225,6 +225,10 @@ impl Driver {
         } else if forgot && message.term >= raft.term {
             return Err(RaftError::LostEntries);
         }
+        if kind == MessageType::MsgTimeoutNow {
+            let term = message.term.saturating_add(1);
+            self.publish.transferred_term.store(term, Ordering::Relaxed);
+        }
         if let Err(error) = self.raw.step(message) {
             tracing::debug!(%error, "message from another member refused");
         }
