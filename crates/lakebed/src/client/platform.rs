@@ -124,6 +124,7 @@ fn print_list(all: &v1::PlatformList) {
         ]);
     }
     println!("{agents}\n\n{endpoints}");
+    eprintln!("note: endpoints that no agent has examined yet can be missing");
 }
 
 fn print_adoption(request: &v1::AdoptPlatformRequest, adoption: &v1::PlatformAdoption) {

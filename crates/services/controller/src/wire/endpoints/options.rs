@@ -167,7 +167,7 @@ impl EndpointOptions {
         if let Some(size) = self.size.take() {
             if self.cpus.is_some() || self.memory_bytes.is_some() {
                 return Err(
-                    "a size sets the processor and memory limits; give either, such as 2x16GiB".to_owned(),
+                    "a size sets the processor and memory limits; give a size, such as 2x16GiB, or those limits".to_owned(),
                 );
             }
             policy.sized = Some(size.is_some());
