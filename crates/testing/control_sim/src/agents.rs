@@ -185,7 +185,7 @@ impl Agents {
             && state.endpoints().filter_map(|it| self.host(it)).count() == self.computes().count()
     }
 
-    fn report(&self, id: NodeId, stopping: bool) -> Pending<v1::RegisterAgentResponse> {
+    pub fn report(&self, id: NodeId, stopping: bool) -> Pending<v1::RegisterAgentResponse> {
         let agent = &self.running[&id];
         let mut report = heartbeat(agent.process, std::iter::empty());
         let info = report.agent.get_or_insert_default();

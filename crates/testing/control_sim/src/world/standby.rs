@@ -5,12 +5,12 @@ use std::time::Duration;
 use lakebed_placement::Condition;
 use lakebed_proto::v1::StandbyState;
 use lakebed_types::NodeId;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::sick_nodes::{moved, start};
 use crate::agents::{self, AGENTS};
-use crate::network::Link;
-use crate::nodes::{PAGESERVERS, SAFEKEEPERS};
+use crate::network::{self, Link};
+use crate::nodes::{PAGESERVERS, SAFEKEEPERS, send_heartbeats};
 use crate::site::{site, wait};
 use crate::tests::scenario;
 use crate::users::operators;
@@ -68,6 +68,71 @@ fn the_standby_serves_within_half_of_the_node_timeout() {
             agents::starts::connect("t1-main".to_owned()).await.unwrap();
             assert_eq!(moved(), [1, 2, 0]);
             assert!(warm_standby().is_some_and(|next| ![standby, AGENTS[0]].contains(&next)));
+        });
+    }
+}
+
+/// Freezes the host just before an election, which the survivors' heartbeats have been waiting for.
+async fn lose_with_the_leader() {
+    freeze(&HOST);
+    sleep(Duration::from_millis(1400)).await;
+    site(|s| s.elect(Duration::ZERO));
+    sleep(Duration::from_millis(20)).await;
+    for &agent in &AGENTS[1..] {
+        tokio::spawn(network::from(agent, site(|s| s.agents.report(agent, false))));
+    }
+    for &node in PAGESERVERS[1..].iter().chain(&SAFEKEEPERS[1..]) {
+        tokio::spawn(timeout(Duration::from_millis(500), send_heartbeats(node)));
+    }
+}
+
+#[test]
+fn a_new_leader_acts_as_soon_as_it_has_heard_the_survivors() {
+    for is_transfer in [false, true] {
+        trial(1, async |standby| {
+            lose_with_the_leader().await;
+            site(|s| s.group.leader().core().standbys.follows_transfer = is_transfer);
+            sleep(Duration::from_millis(600)).await;
+            if is_transfer {
+                sleep(Duration::from_millis(800)).await;
+                assert_eq!(moved(), [0; 3]);
+                wait(1).await;
+            }
+            assert_eq!((host(), moved()), (Some(standby), [1, 1, 0]), "{is_transfer}");
+        });
+    }
+}
+
+#[test]
+fn a_new_leader_does_not_hurry_for_a_pageserver_alone() {
+    trial(1, async |_| {
+        site(|s| s.elect(Duration::ZERO));
+        freeze(&PAGESERVERS[..1]);
+        sleep(Duration::from_millis(500)).await;
+        site(|s| s.network.down.clear());
+        wait(5).await;
+        assert_eq!(moved(), [0; 3]);
+    });
+}
+
+#[test]
+fn new_caches_are_filled_only_after_the_failover() {
+    for has_election in [false, true] {
+        trial(1, async |standby| {
+            let count = |kind| site(|s| s.log.events.iter().filter(|it| *it == kind).count());
+            site(|s| s.log.events.clear());
+            match has_election {
+                true => lose_with_the_leader().await,
+                false => freeze(&HOST),
+            }
+            wait(4).await;
+            let next = site(|s| s.group.leader().core().standbys.all()[MAIN].agent.clone());
+            assert_eq!((host(), next.as_str()), (Some(standby), ""), "{has_election}");
+            wait(9).await;
+            assert!(warm_standby().is_some());
+            assert_eq!(count("PlaceSecondaries"), 0);
+            wait(4).await;
+            assert_eq!(count("PlaceSecondaries"), 1);
         });
     }
 }
