@@ -130,6 +130,7 @@ impl Log {
         }
         let mut before = State::clone(&self.state);
         let tables = (!self.is_quick).then(|| self.state.0.tables().clone());
+        let format = self.state.0.format();
         let outcome = self.state.0.apply(entry);
         let command = command(entry);
         if outcome != Ok(Outcome::Applied) {
@@ -141,7 +142,10 @@ impl Log {
             let may_change = matches!(command, Some(Command::ShardDropped { .. })) && outcome.is_ok();
             let is_unchanged =
                 before == *self.state && tables.is_none_or(|tables| tables == *self.state.0.tables());
-            Rule::RejectionChangesNothing.require(may_change || is_unchanged, &(&outcome, entry))?;
+            // A change of a table that loses a race is in the log all the same, which then needs its format.
+            let needs_format = matches!(entry, LogEntry::Tables { .. }) && self.state.0.format() > format;
+            Rule::RejectionChangesNothing
+                .require(may_change || needs_format || is_unchanged, &(&outcome, entry))?;
             return Ok(outcome);
         }
         match (entry, command) {

@@ -9,7 +9,7 @@ use lakebed_placement::entry::{LogEntry, UpgradeStep};
 use lakebed_placement::operation::{Operation, OperationId};
 use lakebed_placement::records::{RECORD_FORMAT, RecordChange};
 use lakebed_placement::replicated::Recall;
-use lakebed_placement::replicated::{TABLE_FORMAT, TableChange};
+use lakebed_placement::replicated::{TABLE_FORMAT, TableChange, Tables};
 use lakebed_placement::versions::BRANCH_VERSION_FORMAT;
 use lakebed_placement::{Command, Outcome, Rejection, State};
 use lakebed_proto::{convert, v1};
@@ -19,6 +19,7 @@ use tonic::{Code, Status};
 
 use super::Result;
 use crate::controller::{Controller, PROPOSE_TIMEOUT};
+use crate::environment::unix_micros;
 use crate::wire;
 
 #[derive(Clone, Copy)]
@@ -254,7 +255,20 @@ impl<'a> Log<'a> {
         // No older controller may join between the check and the entry.
         let _members = self.0.changing_members.lock().await;
         self.require(change.format())?;
+        self.rehearse(change.clone()).await?;
         self.append_table_change(change).await
+    }
+
+    /// Applies the change to a copy. In the log, even a rejected entry raises the format, which rules out a downgrade.
+    async fn rehearse(self, change: TableChange) -> Result<()> {
+        let copy = self.look(|state| Ok((state.clone(), Tables::clone(&self.0.raft.tables()))));
+        let (mut state, mut tables) = copy.await?;
+        let entry = LogEntry::Tables {
+            at_unix_micros: unix_micros().max(state.clock_unix_micros),
+            change,
+        };
+        let outcome = tables.apply(&mut state, &entry);
+        outcome.map(drop).map_err(|it| wire::rejected(&it))
     }
 
     /// Refuses until every controller reads tables.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lakebed_placement::Condition;
-use lakebed_proto::v1::StandbyState;
+use lakebed_proto::v1::{EndpointMode, StandbyState};
 use lakebed_types::NodeId;
 use tokio::time::{sleep, timeout};
 
@@ -51,6 +51,28 @@ fn trial(seed: u64, work: impl AsyncFnOnce(NodeId)) {
         wait(3).await;
         sleep(site(|s| s.up_to(1000))).await;
         work(warm_standby().unwrap()).await;
+    });
+}
+
+#[test]
+fn a_refused_standby_leaves_a_downgrade_possible() {
+    scenario(0, async {
+        start().await;
+        rpc!(
+            create_endpoint,
+            CreateEndpointRequest {
+                tenant: "t0",
+                name: "replica",
+                mode: EndpointMode::Replica
+            }
+        )
+        .await
+        .unwrap();
+        let format = || site(|s| s.log.state.0.format());
+        assert!(operators::stand_by("replica", true).await.is_err());
+        assert_eq!(format(), 9);
+        operators::stand_by(MAIN, true).await.unwrap();
+        assert_eq!(format(), 10);
     });
 }
 
@@ -273,10 +295,11 @@ fn an_agent_whose_heartbeats_were_late_keeps_its_primary_longer() {
     ] {
         trial(1, async |_| {
             for _ in 0..late {
+                // After a longer cut, two calls that time out could add up to the node timeout.
                 cut(&AGENTS[..1]);
-                sleep(Duration::from_millis(2600)).await;
+                sleep(Duration::from_millis(1500)).await;
                 site(|s| s.network.down.clear());
-                wait(3).await;
+                wait(4).await;
             }
             wait(calm).await;
             freeze(&AGENTS[..1]);
