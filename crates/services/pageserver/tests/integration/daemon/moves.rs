@@ -63,11 +63,20 @@ async fn read_hot_page(node: &Node) -> bytes::Bytes {
     timeline.obtaining(read).await.unwrap().0
 }
 
-/// An owner at generation 2 with nothing to compact. Compaction would store objects and read cold layers.
+async fn delete_objects(store: &BlobStore, part: &str) {
+    for path in objects(store).await {
+        if path.contains(part) {
+            store.delete(&path).await.unwrap();
+        }
+    }
+}
+
+/// An owner at generation 2 with nothing to compact or prefetch. Either would download layers that no test has read.
 async fn idle_owner(family: &Family) -> Arc<Node> {
     let imported = family.node.timeline(TENANT, shard(), ROOT).unwrap();
     family.node.stop().await;
     imported.compact().await.unwrap();
+    delete_objects(&family.store, "/recent").await;
     let owner = node(&family.home.path().join("owner"), &family.store);
     owner.attach(attachment(2, &family.timelines)).await.unwrap();
     owner
@@ -165,14 +174,6 @@ async fn a_secondary_serves_hot_pages_without_a_download() {
     assert_eq!(full.disk.metrics.downloads.get(), 0);
 }
 
-async fn delete_layers(store: &BlobStore) {
-    for path in objects(store).await {
-        if path.contains("/layers/") {
-            store.delete(&path).await.unwrap();
-        }
-    }
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_the_newest_owner_reports_a_missing_layer_as_lost() {
     let family = Family::new().await;
@@ -180,7 +181,7 @@ async fn only_the_newest_owner_reports_a_missing_layer_as_lost() {
     let owner = node(&family.home.path().join("newest"), &family.store);
     let superseded = former.timeline(TENANT, shard(), ROOT).unwrap();
     owner.attach(attachment(3, &family.timelines)).await.unwrap();
-    delete_layers(&family.store).await;
+    delete_objects(&family.store, "/layers/").await;
     let newest = owner.timeline(TENANT, shard(), ROOT).unwrap();
     for (node, timeline, is_lost) in [(former, superseded, false), (owner, newest, true)] {
         let read = || timeline.page_with(&node.pages, &HOT_PAGE, timeline.last_record());
@@ -197,7 +198,7 @@ async fn a_layer_that_is_deleted_before_a_secondary_has_it_is_no_corruption() {
     let owner = idle_owner(&family).await;
     read_hot_page(&owner).await;
     owner.stop().await;
-    delete_layers(&family.store).await;
+    delete_objects(&family.store, "/layers/").await;
     let node = secondary(&family.home.path().join("secondary"), &family.store, None);
     node.set_secondaries(HashSet::from([(TENANT, shard())]));
     wait_until("the secondary to give the layers up", || {
