@@ -37,8 +37,8 @@ struct Probed {
 /// What the leader has heard.
 #[derive(Default)]
 pub struct Standbys {
-    /// Whether the previous leader passed on the leadership. No heartbeat was waiting then.
-    pub follows_transfer: bool,
+    /// Whether this leader was elected at once, by a transfer or as the only voter. No heartbeat was waiting then.
+    pub had_no_timeout: bool,
     /// The tenants whose primary this leader has taken from an agent that it never heard from.
     lost_in_election: BTreeSet<TenantId>,
     /// By address.
@@ -67,7 +67,7 @@ impl Standbys {
 
     fn is_silent<K: Ord + Clone, V>(&self, peers: &Peers<K, V>, key: &K) -> bool {
         let patience = match peers.get(key) {
-            None if !self.follows_transfer => AFTER_ELECTION,
+            None if !self.had_no_timeout => AFTER_ELECTION,
             _ => SILENCE,
         };
         peers.silence(key) >= patience

@@ -59,7 +59,7 @@ pub(crate) async fn run(controller: Arc<Controller>, task: Task) {
             return;
         };
         controller.replace_core();
-        controller.core().standbys.follows_transfer = controller.raft.was_transferred(term);
+        controller.core().standbys.had_no_timeout = controller.raft.had_no_timeout(term);
         controller.standing.send_replace(Standing::Checking);
         controller.metrics.in_charge.set(1);
         checks.spawn(backup::run(controller.clone()));

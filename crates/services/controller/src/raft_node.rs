@@ -166,8 +166,8 @@ struct Published {
     /// The leader that the driver knows, even if it is hidden.
     leader: AtomicU64,
     hidden_leader: AtomicU64,
-    /// The last term that a leader asked this member to campaign for.
-    transferred_term: AtomicU64,
+    /// The last term that this member campaigned for at once.
+    term_without_timeout: AtomicU64,
 }
 
 impl Published {
@@ -365,10 +365,10 @@ impl RaftNode {
         )
     }
 
-    /// Whether this member got the term from the previous leader, without an election timeout.
-    pub(crate) fn was_transferred(&self, term: u64) -> bool {
+    /// Whether this member got the term without an election timeout: from the previous leader, or as the only voter.
+    pub(crate) fn had_no_timeout(&self, term: u64) -> bool {
         let published = self.published.upgrade().unwrap_or_default();
-        published.transferred_term.load(Ordering::Relaxed) == term
+        published.term_without_timeout.load(Ordering::Relaxed) == term
     }
 
     /// Makes the status show no leader in place of this one, even while the driver is stalled; 0 ends that. The member

@@ -5,10 +5,12 @@ use std::fmt::{self, Debug, Write};
 use std::time::Duration;
 
 use lakebed_placement::entry::LogEntry;
+use lakebed_placement::limits::LimitChange;
 use lakebed_placement::operation::Operation;
 use lakebed_placement::records::RecordChange;
 use lakebed_placement::replicated::{Replicated, TableChange};
 use lakebed_placement::{Change, Command, Outcome, Rejection, Stamped, State, invariants};
+use lakebed_types::TenantId;
 
 use crate::rules::{Checked, Rule};
 use crate::{Mutant, checks};
@@ -129,7 +131,7 @@ impl Log {
             Rule::EncodingKeepsEverything.require(stored.as_ref().ok() == Some(entry), &(entry, &stored))?;
         }
         let mut before = State::clone(&self.state);
-        let tables = (!self.is_quick).then(|| self.state.0.tables().clone());
+        let mut tables = (!self.is_quick).then(|| self.state.0.tables().clone());
         let format = self.state.0.format();
         let outcome = self.state.0.apply(entry);
         let command = command(entry);
@@ -137,15 +139,19 @@ impl Log {
             if self.trace {
                 println!("{:?} {outcome:?} {entry:?}", self.now);
             }
-            before.clock_unix_micros = self.state.clock_unix_micros;
-            // A repeated drop still reserves its generation.
-            let may_change = matches!(command, Some(Command::ShardDropped { .. })) && outcome.is_ok();
-            let is_unchanged =
-                before == *self.state && tables.is_none_or(|tables| tables == *self.state.0.tables());
             // A change of a table that loses a race is in the log all the same, which then needs its format.
             let needs_format = matches!(entry, LogEntry::Tables { .. }) && self.state.0.format() > format;
-            Rule::RejectionChangesNothing
-                .require(may_change || needs_format || is_unchanged, &(&outcome, entry))?;
+            if let Some(tables) = tables.as_mut().filter(|_| needs_format) {
+                let of_nobody = TableChange::Limits(TenantId([0; 16]), LimitChange::LocalDisk(0));
+                assert!(tables.apply(&mut before, &self.tables(of_nobody)).is_err());
+            }
+            before.clock_unix_micros = self.state.clock_unix_micros;
+            // A repeated drop still reserves its generation.
+            let may_change = matches!(command, Some(Command::ShardDropped { .. })) && outcome.is_ok()
+                || needs_format && self.is_quick;
+            let is_unchanged =
+                before == *self.state && tables.is_none_or(|tables| tables == *self.state.0.tables());
+            Rule::RejectionChangesNothing.require(may_change || is_unchanged, &(&outcome, entry))?;
             return Ok(outcome);
         }
         match (entry, command) {

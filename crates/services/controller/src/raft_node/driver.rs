@@ -201,6 +201,8 @@ impl Driver {
         }
         if self.raw.raft.prs().conf().to_conf_state().voters == [self.raw.raft.id] {
             self.raw.campaign()?;
+            let term = self.raw.raft.term;
+            self.publish.term_without_timeout.store(term, Ordering::Relaxed);
         }
         Ok(())
     }
@@ -227,7 +229,7 @@ impl Driver {
         }
         if kind == MessageType::MsgTimeoutNow {
             let term = message.term.saturating_add(1);
-            self.publish.transferred_term.store(term, Ordering::Relaxed);
+            self.publish.term_without_timeout.store(term, Ordering::Relaxed);
         }
         if let Err(error) = self.raw.step(message) {
             tracing::debug!(%error, "message from another member refused");

@@ -60,6 +60,7 @@ async fn what_was_applied_is_there_after_every_restart() {
         )
         .unwrap();
         node.read_barrier(WAIT).await.unwrap();
+        assert!(node.had_no_timeout(node.status().borrow().term));
         let before = nodes(&node);
         assert_eq!(before, (1..=(round - 1) * 10).collect::<Vec<_>>());
         for n in before.len() as u64 + 1..=round * 10 {
@@ -260,6 +261,11 @@ async fn three_members_go_on_without_one_and_it_catches_up_by_snapshot() {
     for n in 2..=60 {
         insist(&members, register(n)).await;
     }
+    assert!(
+        !members
+            .iter()
+            .any(|it| it.had_no_timeout(it.status().borrow().term))
+    );
     let back = member(dir.path(), id, &wires);
     tokio::time::timeout(WAIT, async {
         while back.read_barrier(Duration::from_secs(1)).await.is_err() || nodes(&back).len() < 60 {

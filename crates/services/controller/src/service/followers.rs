@@ -10,10 +10,11 @@ use lakebed_controller_core::followers::info;
 use lakebed_controller_core::inheritance::options_of;
 use lakebed_controller_core::operations::follow::check_promotion;
 use lakebed_placement::Rejection;
-use lakebed_placement::followers::{Edit, FeedOptions, Follower, FollowerChange, SCOPE_FORMAT, Stage};
+use lakebed_placement::followers::{Edit, FeedOptions, Follower, FollowerChange, Stage};
 use lakebed_placement::operation::follow::{Follow, Goal, Promotion};
 use lakebed_placement::operation::{Kind, Operation};
 use lakebed_placement::records::BranchRef;
+use lakebed_placement::replicated::TableChange;
 use lakebed_proto::access::MANAGERS;
 use lakebed_proto::v1::pageserver_client::PageserverClient;
 use lakebed_proto::v1::{self, FeedStep, FollowerFinding, follower_finding::Severity};
@@ -223,15 +224,12 @@ pub async fn create(
             .filter(|role| !role.is_empty())
             .unwrap_or_else(|| "postgres".to_owned());
     }
-    Log::of(controller).require_tables().await?;
-    let members = controller.changing_members.lock().await;
-    if options.scope.is_some() {
-        Log::of(controller).require(SCOPE_FORMAT)?;
-    }
+    let log = Log::of(controller);
+    log.require_tables().await?;
     tracing::info!(tenant = %name, source = source.url, "creating a follower");
     let row = Follower::new(id, name, branch, source, options);
-    followers::propose(controller, FollowerChange::Create(row.into(), create.into())).await?;
-    drop(members);
+    let change = FollowerChange::Create(row.into(), create.into());
+    log.propose_table(TableChange::Follower(change)).await?;
     controller.keys.changed();
     controller.follower_news.notify_one();
     controller.backed_up().await;

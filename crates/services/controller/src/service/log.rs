@@ -249,26 +249,28 @@ impl<'a> Log<'a> {
     /// As [`propose`](Self::propose). The state must have tables already.
     pub async fn propose_table(self, change: TableChange) -> Result<Outcome> {
         self.0.active().await?;
-        if change.format() <= self.format().max(TABLE_FORMAT) {
+        let has_format = || change.format() <= self.format().max(TABLE_FORMAT);
+        if has_format() {
             return self.append_table_change(change).await;
         }
         // No older controller may join between the check and the entry.
         let _members = self.0.changing_members.lock().await;
         self.require(change.format())?;
-        self.rehearse(change.clone()).await?;
+        if !has_format() && self.rehearse(change.clone()).await? == Outcome::Unchanged {
+            return Ok(Outcome::Unchanged);
+        }
         self.append_table_change(change).await
     }
 
-    /// Applies the change to a copy. In the log, even a rejected entry raises the format, which rules out a downgrade.
-    async fn rehearse(self, change: TableChange) -> Result<()> {
+    /// Applies the change to a copy. In the log, even an entry without effect raises the format, which rules out a downgrade.
+    async fn rehearse(self, change: TableChange) -> Result<Outcome> {
         let copy = self.look(|state| Ok((state.clone(), Tables::clone(&self.0.raft.tables()))));
         let (mut state, mut tables) = copy.await?;
         let entry = LogEntry::Tables {
             at_unix_micros: unix_micros().max(state.clock_unix_micros),
             change,
         };
-        let outcome = tables.apply(&mut state, &entry);
-        outcome.map(drop).map_err(|it| wire::rejected(&it))
+        tables.apply(&mut state, &entry).map_err(|it| wire::rejected(&it))
     }
 
     /// Refuses until every controller reads tables.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lakebed_placement::Condition;
-use lakebed_proto::v1::{EndpointMode, StandbyState};
+use lakebed_proto::v1::{EndpointMode, NewLimit, StandbyState};
 use lakebed_types::NodeId;
 use tokio::time::{sleep, timeout};
 
@@ -55,7 +55,7 @@ fn trial(seed: u64, work: impl AsyncFnOnce(NodeId)) {
 }
 
 #[test]
-fn a_refused_standby_leaves_a_downgrade_possible() {
+fn requests_without_effect_leave_a_downgrade_possible() {
     scenario(0, async {
         start().await;
         rpc!(
@@ -70,6 +70,16 @@ fn a_refused_standby_leaves_a_downgrade_possible() {
         .unwrap();
         let format = || site(|s| s.log.state.0.format());
         assert!(operators::stand_by("replica", true).await.is_err());
+        assert_eq!(format(), 9);
+        rpc!(
+            set_limits,
+            SetLimitsRequest {
+                tenant: "t0",
+                local_disk_bytes: NewLimit { value: None }
+            }
+        )
+        .await
+        .unwrap();
         assert_eq!(format(), 9);
         operators::stand_by(MAIN, true).await.unwrap();
         assert_eq!(format(), 10);
@@ -113,7 +123,7 @@ fn a_new_leader_acts_as_soon_as_it_has_heard_the_survivors() {
     for is_transfer in [false, true] {
         trial(1, async |standby| {
             lose_with_the_leader().await;
-            site(|s| s.group.leader().core().standbys.follows_transfer = is_transfer);
+            site(|s| s.group.leader().core().standbys.had_no_timeout = is_transfer);
             sleep(Duration::from_millis(600)).await;
             if is_transfer {
                 sleep(Duration::from_millis(800)).await;
