@@ -167,12 +167,15 @@ fn check_pages(cluster: &Hosted, agent: &str, branch: &str) {
     );
     assert!(warm < cold / 2 && metric(cluster, MAIN, "pages_adopted") > PAGES);
     assert_eq!(metric(cluster, MAIN, "kept_pages_differing"), 0);
-    // Postgres verifies the checksums.
-    run(
-        cluster,
-        "work",
-        "select sum(pg_prewarm(oid)) from pg_class where relkind in ('r', 'i', 'S', 't')",
-    );
+    // Postgres verifies the checksums. A build without contrib reads only the tables.
+    let available = "select count(*) from pg_available_extensions where name = 'pg_prewarm'";
+    let read_all = if run(cluster, "work", available) == "1" {
+        "create extension if not exists pg_prewarm;
+         select sum(pg_prewarm(oid)) from pg_class where relkind in ('r', 'i', 'S', 't')"
+    } else {
+        "analyze"
+    };
+    run(cluster, "work", read_all);
 }
 
 fn change(cluster: &Hosted) {
@@ -198,7 +201,7 @@ fn fail_over_and_back(postgres: Installation, first_user: u32) {
     let cluster = start(postgres, first_user);
     run(&cluster, "postgres", "create database work oid 50000");
     let schema = format!(
-        "{TABLE}; create extension pg_prewarm; create unlogged table unlogged (n int);
+        "{TABLE}; create unlogged table unlogged (n int);
          create table unchanged with (fillfactor = 10) as select repeat('x', 900) from generate_series(1, {PAGES});
          create table t as select id, id n from generate_series(1, 5000) id;
          create index on t (id); create index on t using hash (n); create index on t using gin ((array[n]))"
