@@ -186,7 +186,8 @@ fn a_revocation_stops_the_tenant_and_a_grant_brings_every_commit_back() {
     for stopped in [&mut compute, &mut replica] {
         assert!(!stopped.sidecar.wait().success());
         let log = stopped.sidecar.log();
-        assert!(log.lines().last().unwrap().contains("key is revoked"), "{log}");
+        let error = log.lines().rfind(|line| line.starts_with("error: "));
+        assert!(error.is_some_and(|line| line.contains("key is revoked")), "{log}");
     }
     assert!(revoked.elapsed() < Duration::from_secs(60));
     let records = load.lost();

@@ -154,10 +154,8 @@ fn a_fixed_replica_shows_one_lsn_or_time_and_cannot_write() {
                 arguments,
             );
             let error = error.expect_err("no replica");
-            assert!(
-                error.lines().last().is_some_and(|line| line.contains(expected)),
-                "{error}"
-            );
+            let reported = error.lines().rfind(|line| line.contains("error: "));
+            assert!(reported.is_some_and(|line| line.contains(expected)), "{error}");
         }
         primary.sql(&["insert into t values (2)"]);
         assert_eq!(primary.status()["term"], 1);

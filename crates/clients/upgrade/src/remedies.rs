@@ -1,7 +1,5 @@
 //! Turns the output of a failed `pg_upgrade` into an error. Its report files are deleted, so the error quotes them.
 
-use std::fs::File;
-use std::io::{Read, Seek, SeekFrom};
 use std::path::Path;
 
 use crate::workspace::files_below;
@@ -33,12 +31,7 @@ const REMEDIES: [(&str, &str); 5] = [
 
 /// The end of a file; empty if it is unreadable.
 pub(crate) fn tail(path: &Path) -> String {
-    let mut bytes = Vec::new();
-    let _ = File::open(path).and_then(|mut file| {
-        file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(TAIL_BYTES)))?;
-        file.take(TAIL_BYTES).read_to_end(&mut bytes)
-    });
-    String::from_utf8_lossy(&bytes).into_owned()
+    lakebed_fs::log_files::tail(path, 0, TAIL_BYTES)
 }
 
 /// `reports` is `pg_upgrade_output.d`.

@@ -1,10 +1,10 @@
-//! Bounds of logs that other processes write.
+//! Logs that other processes write: their bounds, and how they end.
 //!
 //! A log that has become large is copied to a file beside it, in the place of the one that was there, and begins anew. It
 //! cannot be renamed, since its writer keeps it open and appends. What is written between copy and cut is lost.
 
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -56,6 +56,19 @@ fn begin_anew(directory: &Path, most_bytes: u64) -> io::Result<()> {
         copied?;
     }
     Ok(())
+}
+
+/// What a log has gained since its length was `start`, or the last `limit` bytes of that. Empty if it is unreadable, or a pipe.
+pub fn tail(log: &Path, start: u64, limit: u64) -> String {
+    let mut bytes = Vec::new();
+    let _ = File::open(log).and_then(|mut file| {
+        let length = file.metadata()?.len();
+        // A shorter log has been rotated.
+        let start = if start > length { 0 } else { start };
+        file.seek(SeekFrom::Start(start.max(length.saturating_sub(limit))))?;
+        file.take(limit).read_to_end(&mut bytes)
+    });
+    String::from_utf8_lossy(&bytes).into_owned()
 }
 
 #[cfg(test)]

@@ -1,12 +1,12 @@
 //! A role as a child process: started, watched, started again, stopped.
 
 use std::fs::File;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use lakebed_fs::log_files;
 use lakebed_input::rfc3339;
 use lakebed_proto::health::is_host_failure;
 use lakebed_proto::reason::{Failure, Reason};
@@ -31,6 +31,7 @@ const AGAIN: Duration = Duration::from_secs(1);
 /// Limits the wait for an exit report, in case a descendant of a killed child keeps the pipe open.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_OUTPUT_BYTES: u64 = 64 << 20;
+const MAX_LOG_BYTES: u64 = 1 << 20;
 
 /// What a role says when it serves.
 #[derive(Clone, Debug, Deserialize)]
@@ -62,6 +63,8 @@ pub struct Running {
     output: Lines<BufReader<Take<ChildStdout>>>,
     name: String,
     log: PathBuf,
+    /// The log's length before this child.
+    log_start: u64,
     /// What it said.
     pub ready: Ready,
 }
@@ -84,6 +87,7 @@ impl Recipe {
         let program = std::env::current_exe().context("finding this program")?;
         let log = File::options().create(true).append(true).open(&self.log);
         let log = log.with_context(|| format!("opening {}", self.log.display()))?;
+        let log_start = log.metadata().map_or(0, |log| log.len());
         // After an upgrade the file is gone, and children must be of this release all the same.
         let mut command = Command::new(if program.exists() {
             &program
@@ -132,7 +136,7 @@ impl Recipe {
         let reported = line.as_deref().and_then(exit_report::parse);
         let (Some(line), None) = (line, reported) else {
             let status = child.wait().await?;
-            let message = last_message(&self.log);
+            let message = last_message(&self.log, log_start);
             let reason = match reported {
                 Some(reason) => reason,
                 // An older release, or a failure before `main`. After a signal, the log ends with an unrelated line.
@@ -148,6 +152,7 @@ impl Recipe {
             output,
             name: self.name.clone(),
             log: self.log.clone(),
+            log_start,
             ready,
         })
     }
@@ -187,7 +192,7 @@ impl Running {
     pub async fn ended(&mut self) -> String {
         match self.child.wait().await {
             Ok(status) if status.success() => status.to_string(),
-            Ok(status) => format!("{status}: {}", last_message(&self.log)),
+            Ok(status) => format!("{status}: {}", last_message(&self.log, self.log_start)),
             Err(error) => error.to_string(),
         }
     }
@@ -246,34 +251,27 @@ async fn ready_line(
     }
 }
 
-/// The last MiB of a file, and nothing of a pipe.
-fn tail(log: &Path) -> std::io::Result<Vec<u8>> {
-    let file = File::open(log)?;
-    let length = file.metadata()?.len();
-    let start = length.saturating_sub(1 << 20);
-    let mut bytes = vec![0; (length - start) as usize];
-    file.read_exact_at(&mut bytes, start)?;
-    Ok(bytes)
-}
-
-/// The error that a log ends with, which may span lines, or else its last line.
-pub fn last_message(log: &Path) -> String {
-    let bytes = tail(log).unwrap_or_default();
-    let text = String::from_utf8_lossy(&bytes);
+/// The error that a child has logged since `start`, or else its last message. Either may span lines.
+fn last_message(log: &Path, start: u64) -> String {
+    let text = log_files::tail(log, start, MAX_LOG_BYTES);
     let lines: Vec<&str> = text.lines().filter(|line| !line.trim().is_empty()).collect();
     // Ordinary log lines begin with a timestamp.
     let is_log_line = |line: &str| line.split(' ').next().and_then(rfc3339::parse).is_some();
-    match lines
-        .iter()
-        .rposition(|line| line.starts_with("error: ") || is_log_line(line))
-    {
-        Some(first) => lines[first..].join("\n").trim_start_matches("error: ").to_owned(),
-        None => (*lines.last().unwrap_or(&"its log is empty")).to_owned(),
-    }
+    // Its tasks may still log while it exits, so its error or panic need not come last.
+    let is_fatal = |line: &str| line.starts_with("error: ") || line.starts_with("thread 'main'");
+    let error = lines.iter().rposition(|line| is_fatal(line));
+    let Some(first) = error.or_else(|| lines.iter().rposition(|line| is_log_line(line))) else {
+        return (*lines.last().unwrap_or(&"its log has no message")).to_owned();
+    };
+    let more = lines[first + 1..].iter().take_while(|line| !is_log_line(line));
+    let message = lines[first..=first + more.count()].join("\n");
+    message.trim_start_matches("error: ").to_owned()
 }
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::FileExt;
+
     use super::*;
 
     #[tokio::test]
@@ -292,6 +290,32 @@ mod tests {
     fn only_the_end_of_a_log_is_read() {
         let log = tempfile::NamedTempFile::new().unwrap();
         log.as_file().write_all_at(b"\nerror: full\n", 1 << 40).unwrap();
-        assert_eq!(last_message(log.path()), "full");
+        assert_eq!(last_message(log.path(), 0), "full");
+    }
+
+    #[test]
+    fn a_child_is_quoted_with_its_own_error_whatever_it_logs_afterwards() {
+        let (earlier, info) = (
+            "error: an earlier run\n",
+            "2027-01-04T09:33:40.396417Z  INFO retrying",
+        );
+        let log = tempfile::NamedTempFile::new().unwrap();
+        for (own, expected) in [
+            (
+                format!("{info}\nerror: refused\n  {info}\n{info}\n"),
+                format!("refused\n  {info}"),
+            ),
+            (format!("{info}\npanicked\n"), format!("{info}\npanicked")),
+            (
+                format!("thread 'main' panicked\n{info}\n"),
+                "thread 'main' panicked".to_owned(),
+            ),
+            (String::new(), "its log has no message".to_owned()),
+        ] {
+            std::fs::write(log.path(), format!("{earlier}{own}")).unwrap();
+            assert_eq!(last_message(log.path(), earlier.len() as u64), expected);
+        }
+        std::fs::write(log.path(), "error: rotated\n").unwrap();
+        assert_eq!(last_message(log.path(), 1000), "rotated");
     }
 }

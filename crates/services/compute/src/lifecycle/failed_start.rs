@@ -5,10 +5,11 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
+use std::io::{self, ErrorKind};
 use std::path::Path;
 
 use anyhow::Context;
+use lakebed_fs::log_files::tail;
 pub use lakebed_pghost::REPAIR_HINT;
 use lakebed_proto::reason::Reason;
 use lakebed_scratch::FAILED_START as RECORD;
@@ -22,7 +23,7 @@ use crate::configuration::settings;
 use crate::lifecycle::data_dir::{Owner, configure, write_file};
 use crate::lifecycle::start_log;
 
-const MAX_LOG_BYTES: u64 = 64 << 10;
+pub(super) const MAX_LOG_BYTES: u64 = 64 << 10;
 const MAX_LOG_LINES: usize = 12;
 
 /// See the module header.
@@ -134,11 +135,11 @@ impl FailedStart {
 /// The reason of a failed start, and a text with what Postgres logged from `log_start` on and what to do about it.
 pub(crate) fn explain(config: &ComputeConfig, log_start: u64, shim_refused: bool) -> (Reason, String) {
     let data = config.data_dir();
-    let mut log = tail(&config.log_path(), log_start).unwrap_or_default();
+    let mut log = tail(&config.log_path(), log_start, MAX_LOG_BYTES);
     // With `logging_collector`, later errors are in the file named here.
     let collected = fs::read_to_string(data.join("current_logfiles")).unwrap_or_default();
     if let Some((_, file)) = collected.lines().next().and_then(|line| line.split_once(' ')) {
-        log += &tail(&data.join(file), 0).unwrap_or_default();
+        log += &tail(&data.join(file), 0, MAX_LOG_BYTES);
     }
     let lines: Vec<&str> = log.lines().collect();
     let log = lines[lines.len().saturating_sub(MAX_LOG_LINES)..].join("\n  ");
@@ -158,13 +159,4 @@ pub(crate) fn explain(config: &ComputeConfig, log_start: u64, shim_refused: bool
         ),
     };
     (reason, format!("  {log}\n{advice}"))
-}
-
-pub(super) fn tail(path: &Path, from: u64) -> io::Result<String> {
-    let mut file = File::open(path)?;
-    let from = from.max(file.metadata()?.len().saturating_sub(MAX_LOG_BYTES));
-    file.seek(SeekFrom::Start(from))?;
-    let mut bytes = Vec::new();
-    file.take(MAX_LOG_BYTES).read_to_end(&mut bytes)?;
-    Ok(String::from_utf8_lossy(&bytes).into_owned())
 }

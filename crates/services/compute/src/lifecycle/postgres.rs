@@ -8,6 +8,7 @@ use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use lakebed_fs::log_files;
 pub use lakebed_pghost::directory::wait_for_predecessor;
 use lakebed_proto::reason::Reason;
 use lakebed_shim_abi::{
@@ -275,7 +276,11 @@ impl Postgres {
 
     /// The error that has ended a single-user session. Its details may quote rows, so they stay in the log.
     pub(crate) fn last_error(&self, config: &ComputeConfig) -> String {
-        let log = super::failed_start::tail(&config.log_path(), self.log_start).unwrap_or_default();
+        let log = log_files::tail(
+            &config.log_path(),
+            self.log_start,
+            super::failed_start::MAX_LOG_BYTES,
+        );
         let error = log.lines().find_map(|line| line.split_once("FATAL:"));
         format!(
             "{}; see {}",
