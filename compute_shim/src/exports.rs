@@ -8,7 +8,7 @@
 use libc::{c_int, c_ulong};
 
 use crate::base::{errno, real};
-use crate::files::death;
+use crate::files::{death, free_space};
 use crate::postgres::process;
 use crate::session;
 
@@ -81,6 +81,12 @@ exports! {
             true => session::receive(fd, core::slice::from_raw_parts_mut(buffer.cast(), len)),
             false => real::recv()(fd, buffer, len, flags),
         }
+    }
+    epoll_wait: fn(fd: c_int, events: *mut libc::epoll_event, room: c_int, timeout: c_int) -> c_int {
+        if free_space::follow_vacuum() {
+            return Err(libc::EINTR);
+        }
+        real::epoll_wait()(fd, events, room, timeout)
     }
     prctl: fn(option: c_int, first: c_ulong, second: c_ulong, third: c_ulong, fourth: c_ulong) -> c_int {
         let first = if option == libc::PR_SET_PDEATHSIG { death::parent_death_signal(first) } else { first };

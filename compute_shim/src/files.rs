@@ -26,6 +26,7 @@ pub(crate) mod connection;
 pub(crate) mod death;
 pub(crate) mod descriptor;
 pub(crate) mod directories;
+pub(crate) mod empty_pages;
 pub(crate) mod free_space;
 mod interrupt;
 pub(crate) mod iov;

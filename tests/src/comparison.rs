@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::ops::Range;
 use std::path::Path;
 
 use lakebed_pageserver::data_directory::{DataDirectoryError, Item, visit};
@@ -228,6 +229,13 @@ impl Comparer<'_> {
         ))
     }
 
+    /// Whether these are empty pages that a compute has logged, whose records recovery ignores.
+    fn adds_zeros(&self, rel: RelTag, blocks: Range<u32>) -> bool {
+        let keys: Vec<PageKey> = blocks.map(|block| PageKey::Rel { rel, block }).collect();
+        let mut pages = self.tier.get(self.lsn, &keys).into_iter();
+        !keys.is_empty() && pages.all(|page| page.is_ok_and(|page| page.iter().all(|byte| *byte == 0)))
+    }
+
     /// Sizes of both sides, in both directions.
     fn sizes(&mut self) {
         for (rel, blocks) in self.found.clone() {
@@ -238,7 +246,7 @@ impl Comparer<'_> {
             // A primary extends a file with zeros first and logs the page when it has content; that blocks beyond are
             // zeros was compared above. A map is even created so (`vm_extend`), without a record.
             let same = match self.writer {
-                Writer::Recovery => known == Some(blocks),
+                Writer::Recovery => known.is_some_and(|known| known == blocks || self.adds_zeros(rel, blocks..known)),
                 Writer::Primary { .. } => known.map_or(rel.fork == ForkNumber::Vm, |known| known <= blocks),
             };
             if !same {
@@ -248,7 +256,8 @@ impl Comparer<'_> {
             }
         }
         for (rel, blocks) in self.sizes.values().flatten() {
-            if rel.fork != ForkNumber::Fsm && !self.found.contains_key(rel) {
+            let is_empty_map = || rel.fork == ForkNumber::Vm && self.adds_zeros(*rel, 0..*blocks);
+            if rel.fork != ForkNumber::Fsm && !self.found.contains_key(rel) && !is_empty_map() {
                 let what = format!("{rel} has {blocks} blocks in the tier and no file");
                 self.result.differences.push(what);
             }

@@ -35,6 +35,7 @@ real! {
     getsockname: fn(c_int, *mut libc::sockaddr, *mut libc::socklen_t) -> c_int;
     getsockopt: fn(c_int, c_int, c_int, *mut c_void, *mut libc::socklen_t) -> c_int;
     setsockopt: fn(c_int, c_int, c_int, *const c_void, libc::socklen_t) -> c_int;
+    epoll_wait: fn(c_int, *mut libc::epoll_event, c_int, c_int) -> c_int;
     getpwuid: fn(libc::uid_t) -> *mut libc::passwd;
     getpwuid_r: fn(libc::uid_t, *mut libc::passwd, *mut c_char, size_t, *mut *mut libc::passwd) -> c_int;
     newlocale: fn(c_int, *const c_char, libc::locale_t) -> libc::locale_t;

@@ -5,6 +5,7 @@ use libc::{c_int, c_uint, c_void, iovec, off_t, size_t, ssize_t};
 
 use crate::base::real;
 use crate::files::descriptor::{Access, Meaning, expose, meaning};
+use crate::files::empty_pages::Extension;
 use crate::files::iov::Buffers;
 use crate::files::status::Status;
 use crate::files::{attachment, backpressure, blocks, iov, limits, transfer, wal};
@@ -87,12 +88,19 @@ exports! {
         if let Err(error) = limits::admit(fd, Some(offset), || usize::try_from(len).unwrap_or(0)) {
             return Ok(error);
         }
-        let Ok(Meaning::Tracked(file)) = meaning(fd) else {
-            return Ok(real::posix_fallocate()(fd, offset, len));
-        };
-        backpressure::pages(&file.region, usize::try_from(len).unwrap_or(0));
+        let (found, bytes) = (meaning(fd).unwrap_or(Meaning::None), usize::try_from(len).unwrap_or(0));
+        let end = Extension::of_zeros(fd, &found, offset, bytes);
+        if let Meaning::Tracked(file) = &found {
+            backpressure::pages(&file.region, bytes);
+        }
         let result = real::posix_fallocate()(fd, offset, len);
-        file.slot.touch();
+        if let Meaning::Tracked(file) = &found {
+            file.slot.touch();
+        }
+        drop(found);
+        if let Some(end) = end.filter(|_| result == 0) {
+            end.log();
+        }
         result
     }
     posix_fadvise posix_fadvise64: fn(fd: c_int, offset: off_t, len: off_t, advice: c_int) -> c_int {

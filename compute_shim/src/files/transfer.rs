@@ -6,6 +6,7 @@ use libc::{c_int, off_t, size_t, ssize_t};
 
 use crate::base::{errno, log, real};
 use crate::files::descriptor::{Access, Meaning, expose, meaning};
+use crate::files::empty_pages::Extension;
 use crate::files::iov::{Buffers, Transfer};
 use crate::files::place::{Name, path_of};
 use crate::files::{attachment, blocks, free_space, limits, wal, warm_read, watchdog};
@@ -54,7 +55,22 @@ pub(crate) fn write<T: Transfer>(
         free_space::log(page);
         found = meaning(fd)?;
     }
-    match found {
+    let end = offset.and_then(|offset| Extension::of_write(fd, &found, &from().ok()?, offset));
+    let written = write_as(found, fd, from, offset, plain)?;
+    if let Some(end) = end.filter(|_| from().is_ok_and(|from| from.bytes() as ssize_t == written)) {
+        end.log();
+    }
+    Ok(written)
+}
+
+fn write_as<T: Transfer>(
+    meaning: Meaning,
+    fd: c_int,
+    from: impl Fn() -> Result<T, c_int>,
+    offset: Option<off_t>,
+    plain: impl FnOnce() -> ssize_t,
+) -> Result<ssize_t, c_int> {
+    match meaning {
         Meaning::Wal(segment) => {
             let from = from()?;
             at(fd, offset, from.bytes(), |offset| {

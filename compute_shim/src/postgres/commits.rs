@@ -12,6 +12,7 @@ declare! {
         pgstat_get_wait_event: unsafe extern "C" fn(u32) -> Text;
     }
     constants {
+        PG_WAIT_ACTIVITY: u32 = 0x0500_0000;
         PG_WAIT_IO: u32 = 0x0A00_0000;
     }
     facts { "XLOG_BLCKSZ == 8192" }
@@ -36,6 +37,12 @@ pub(crate) fn is_writing_wal() -> bool {
 /// The same for that of `issue_xlog_fsync`.
 pub(crate) fn is_flushing_wal() -> bool {
     is_in_io(b"WALSync")
+}
+
+/// Whether a process of the server waits in its main loop, where it holds no lock.
+pub(crate) fn is_between_rounds() -> bool {
+    // SAFETY: the variable always points to this process's wait event.
+    unsafe { my_wait_event_info.read_volatile().read_volatile() >> 24 == PG_WAIT_ACTIVITY >> 24 }
 }
 
 /// Whether the main thread reports this I/O wait event. By name, because minor releases add events.

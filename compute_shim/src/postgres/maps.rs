@@ -72,9 +72,13 @@ pub(crate) unsafe fn log(data: &[u8]) {
         XLogRegisterData(data.as_ptr().cast_mut().cast(), data.len() as u32);
         XLogSetRecordFlags(XLOG_MARK_UNIMPORTANT);
         LAST_RECORD_END.store(XLogInsert(RM_XLOG_ID, XLOG_NOOP), Relaxed);
-        // No commit may follow, and then only this makes the WAL writer flush it.
-        XLogSetAsyncXactLSN(LAST_RECORD_END.load(Relaxed));
     }
+}
+
+/// Makes the WAL writer flush those records, which no commit may follow.
+pub(crate) fn flush_soon() {
+    // SAFETY: the end of a record, or 0.
+    unsafe { XLogSetAsyncXactLSN(LAST_RECORD_END.load(Relaxed)) }
 }
 
 /// Whether this process makes the shutdown checkpoint. No other one writes buffers during it.
@@ -88,7 +92,7 @@ pub(crate) fn control_state_offset() -> i64 {
     CONTROL_STATE_AT.get()
 }
 
-/// Writes the changed pages of the maps of logged relations, and flushes their records. Needs a transaction.
+/// Writes the changed pages of the maps of logged relations, and flushes their records. Needs a resource owner.
 ///
 /// Without the flush, a branch could have the pages that a finished vacuum marked all-visible, but not their free space.
 pub(crate) fn write_back() {

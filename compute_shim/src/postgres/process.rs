@@ -11,7 +11,7 @@ pub(crate) type ExitCallback = extern "C" fn(c_int, usize);
 declare! {
     headers {
         "access/xact.h" "libpq/libpq-be.h" "miscadmin.h" "postmaster/postmaster.h" "postmaster/syslogger.h"
-        "replication/walsender.h" "storage/ipc.h" "storage/proc.h"
+        "replication/walsender.h" "storage/ipc.h" "storage/latch.h" "storage/proc.h"
     }
     symbols {
         MyBackendType: *const c_int;
@@ -26,10 +26,13 @@ declare! {
         redirection_done: *const bool, is Undeclared;
         IsTransactionState: unsafe extern "C" fn() -> bool;
         IsInParallelMode: unsafe extern "C" fn() -> bool;
+        MyLatch: *const Opaque;
+        SetLatch: unsafe extern "C" fn(Opaque);
         before_shmem_exit: unsafe extern "C" fn(ExitCallback, usize);
     }
     versioned {
         CHECKPOINTER: c_int = "B_CHECKPOINTER" [6, 7, 10, 11];
+        BACKGROUND_WRITER: c_int = "B_BG_WRITER" [5, 6, 9, 10];
         AUTOVACUUM_WORKER: c_int = "B_AUTOVAC_WORKER" [2, 3, 3, 4];
     }
     fields {
@@ -48,6 +51,17 @@ pub(super) fn check_undeclared() -> Result<(), &'static str> {
 pub(crate) fn is_checkpointer() -> bool {
     // SAFETY: a static variable.
     is_server() && unsafe { MyBackendType.read() } == CHECKPOINTER.get()
+}
+
+pub(crate) fn is_background_writer() -> bool {
+    // SAFETY: a static variable.
+    is_server() && unsafe { MyBackendType.read() } == BACKGROUND_WRITER.get()
+}
+
+/// Ends this process's next wait at once.
+pub(crate) fn set_latch() {
+    // SAFETY: every process of the server has a latch.
+    unsafe { SetLatch(MyLatch.read()) }
 }
 
 pub(crate) fn is_autovacuum_worker() -> bool {

@@ -202,7 +202,7 @@ fn lock_files_that_a_power_cut_leaves_do_not_block_a_start() {
 }
 
 /// The sizes of all maps, and what they say.
-const MAPS: &str = "select relname, pg_relation_size(oid), pg_relation_size(oid, 'fsm'),
+const MAPS: &str = "select relname, pg_relation_size(oid), pg_relation_size(oid, 'fsm'), pg_relation_size(oid, 'vm'),
                            (select md5(string_agg(avail::text, ',' order by blkno)) from pg_freespace(oid))
                     from pg_class where relnamespace = 'public'::regnamespace and relpersistence = 'p' order by 1";
 
@@ -229,7 +229,7 @@ fn branches_and_the_compute_after_a_crash_have_the_free_space_maps_without_readi
         let stopped = compute.sql(&[MAPS]);
         compute.stop();
 
-        let compute = tier.compute_with("main", "main", &QUIET);
+        let compute = tier.compute_with("main", "main", &[QUIET[0], "--set=max_prepared_transactions=1"]);
         assert_eq!(compute.sql(&[MAPS]), stopped);
         compute.sql(&[
             "delete from stale where n % 40 between 1 and 4 or n > 1000",
@@ -238,6 +238,14 @@ fn branches_and_the_compute_after_a_crash_have_the_free_space_maps_without_readi
             &fill("new", 17_000),
             "delete from new where n % 10 = 1",
             "create table without_map as select 1 n",
+            // From Postgres 16, these end in empty pages, which come from a write and from an allocation.
+            "create table bulk as select n, repeat('x', 1800) from generate_series(1, 18) n",
+            "create table larger_bulk as select n, repeat('x', 1800) from generate_series(1, 300) n",
+            // Its vacuum marks no page, and leaves an empty visibility map.
+            "begin; select txid_current(); prepare transaction 'old'",
+            "create table recent as table bulk",
+            "vacuum (truncate false) recent",
+            "commit prepared 'old'",
             "create unlogged table unlogged (like stale)",
             &fill("unlogged", 100),
             // Only a commit or a map's record can then flush WAL soon.
@@ -312,6 +320,36 @@ fn the_maps_of_autovacuum_and_of_checkpoints_survive_a_crash_and_an_eviction() {
         map.metadata().unwrap().blocks() == 0
     });
     assert_eq!(compute.sql(&[MAPS]), maps);
+}
+
+#[test]
+fn a_branch_has_the_free_space_that_an_unfinished_vacuum_has_found() {
+    let tier = Tier::start(&Shape::lean());
+    let compute = tier.compute_with("main", "main", &QUIET);
+    compute.sql(&[
+        "create extension pg_freespacemap",
+        "create table t as select n, repeat('x', 1800) from generate_series(1, 2000) n",
+        "delete from t where n % 2 = 0",
+        "checkpoint",
+    ]);
+    let mut vacuum = compute.connection();
+    // It sleeps after each page.
+    let slow = "set vacuum_cost_delay = 20; set vacuum_cost_limit = 1; set statement_timeout = '2s'";
+    vacuum.batch_execute(slow).unwrap();
+    vacuum.batch_execute("vacuum t").unwrap_err();
+    let free = "select count(*) from pg_freespace('t') where avail > 2000";
+    let found = compute.sql(&["create table flushed ()", free]);
+    assert_ne!(found, "0");
+    let mut branches = (0..).map(|number| format!("b{number}"));
+    let mut seen = String::new();
+    wait_until("the map's records", || {
+        let position = compute.sql(&["select pg_current_wal_flush_lsn()"]);
+        position != std::mem::replace(&mut seen, position.clone()) && {
+            let branch = branches.next().unwrap();
+            tier.client(&["branch", "create", &branch]);
+            tier.compute_with(&branch, &branch, &QUIET).sql(&[free]) == found
+        }
+    });
 }
 
 #[test]

@@ -305,10 +305,14 @@ impl Effects {
             .chain(self.commit_ts.iter().filter(move |_| commit_ts_active))
     }
 
-    /// The fork and block of a saved page of a free space map. It extends that fork, unless the relation is gone.
-    pub fn saved_map_block(&self) -> Option<(RelTag, u32)> {
+    /// The fork and block of a saved page that is empty or of a free space map. It extends that fork, unless the relation is gone.
+    pub fn saved_extension(&self) -> Option<(RelTag, u32)> {
         match self.saved_page {
-            Some((PageKey::Rel { rel, block }, _)) if rel.fork == ForkNumber::Fsm => Some((rel, block)),
+            Some((PageKey::Rel { rel, block }, ref image))
+                if rel.fork == ForkNumber::Fsm || image.is_empty() =>
+            {
+                Some((rel, block))
+            }
             _ => None,
         }
     }

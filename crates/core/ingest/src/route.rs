@@ -77,7 +77,7 @@ pub fn route(record: &DecodedRecord, effects: &Effects, count: ShardCount) -> Ro
     let outside_relations = !(effects.catalogue.is_empty()
         && effects.slru.is_empty()
         && effects.commit_ts.is_empty()
-        && effects.saved_map_block().is_none());
+        && effects.saved_extension().is_none());
     let custom = record.rmid >= FIRST_CUSTOM_MANAGER;
     if outside_relations || custom || control_state::changes_more_than_xid(record) {
         route.shards.insert(0);

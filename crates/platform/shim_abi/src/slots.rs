@@ -135,6 +135,7 @@ pub(crate) struct Head {
     name_locks: [AtomicBool; NAME_LOCKS],
     /// Apart from the fields that every access reads.
     progress: AtomicU64,
+    is_vacuumed: AtomicBool,
     free: Bitmap,
     touched: Bitmap,
     /// By [`Key`]. They are separate, so that the shim can check one against the other.
@@ -194,6 +195,11 @@ impl SlotTable {
     /// Raises [`SlotTable::progress`].
     pub fn note_progress(&self) {
         self.head().progress.fetch_add(1, Relaxed);
+    }
+
+    /// Set by the sidecar when WAL marks pages all-visible, and cleared by the process that then logs the free space maps.
+    pub fn is_vacuumed(&self) -> &AtomicBool {
+        &self.head().is_vacuumed
     }
 
     /// The slot with this number, if it is live.

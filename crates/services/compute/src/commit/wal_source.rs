@@ -43,6 +43,9 @@ const BATCH_LOOK: Duration = Duration::from_millis(20);
 const IDLE_LOOK: Duration = Duration::from_secs(2);
 /// Longer XLOG records are page images, which are not worth a copy.
 const MAX_CHECKPOINT_BYTES: usize = 256;
+/// `XLOG_HEAP2_VISIBLE`, and the offset of `xl_info` in a record.
+const VISIBLE: u8 = 0x40;
+const INFO_AT: usize = 16;
 /// Ring entries taken at a time.
 const MAX_ENTRIES: usize = 256;
 /// Records are checked in a buffer of this size, instead of an allocation each.
@@ -253,6 +256,12 @@ impl WalSource {
         let mut note = |record: RecordRef<'_>| {
             ends.push(record.end);
             let manager = record.resource_manager();
+            if manager == rmgr::HEAP2 && record.bytes[INFO_AT] & rmgr::INFO_MASK == VISIBLE {
+                self.region
+                    .slot_table()
+                    .is_vacuumed()
+                    .store(true, Ordering::Relaxed);
+            }
             if manager == rmgr::TRANSACTION
                 || manager == rmgr::XLOG && record.bytes.len() <= MAX_CHECKPOINT_BYTES
             {

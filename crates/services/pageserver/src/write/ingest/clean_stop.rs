@@ -19,8 +19,8 @@ impl Ingestor {
             return;
         };
         let shard = self.timeline.identity.shard;
-        // The size of any other fork follows in a record of its own.
-        if let Some((rel, block)) = effects.saved_map_block().filter(|_| shard.keeps_catalogue()) {
+        // The size of an unlogged relation follows in a record of its own.
+        if let Some((rel, block)) = effects.saved_extension().filter(|_| shard.keeps_catalogue()) {
             // Postgres can write a buffer back after the commit that drops its relation.
             if self.size(rel.with_fork(ForkNumber::Main)).is_none()
                 && self.size(rel.with_fork(ForkNumber::Init)).is_none()
