@@ -32,13 +32,13 @@ def delay(device: int) -> None:
             os.write(device, packets.popleft()[1])
 
 
-class Cloud:
+class Zones:
     """Moves this process into a network namespace of its own, so it must precede the systems, and outlive them."""
 
-    def __init__(self, stack: ExitStack, home: Path) -> None:
+    def __init__(self, stack: ExitStack) -> None:
         require("ip", "iproute2")
         if ctypes.CDLL(None).unshare(CLONE_NEWNET):
-            sys.exit("error: cannot create a network namespace; --cloud needs root")
+            sys.exit("error: cannot create a network namespace")
         device = os.open("/dev/net/tun", os.O_RDWR)
         fcntl.ioctl(device, TUNSETIFF, struct.pack("16sH22x", DEVICE.encode(), IFF_TUN | IFF_NO_PI))
         for name, value in {"route_localnet": 1, "accept_local": 1, "rp_filter": 0}.items():
@@ -53,7 +53,20 @@ class Cloud:
         run("ip", "-batch", "-", text="\n".join(commands))
         relay = multiprocessing.get_context("fork").Process(target=delay, args=(device,))
         relay.start()
+        stack.callback(relay.join)
         stack.callback(relay.kill)
+        os.close(device)
+
+    def apply(self, system: System) -> None:
+        for port in system.remote_ports:
+            run("ip", *f"rule add pref 1 iif lo ipproto tcp dport {port} lookup {TABLE}".split())
+
+
+class Cloud(Zones):
+    """Also limits the writes of each host's processes."""
+
+    def __init__(self, stack: ExitStack, home: Path) -> None:
+        super().__init__(stack)
         self.groups = stack.enter_context(ExitStack())
         disk = Path(f"/sys/dev/block/{os.major(home.stat().st_dev)}:{os.minor(home.stat().st_dev)}")
         if not disk.exists():
@@ -61,8 +74,7 @@ class Cloud:
         self.disk = (disk / ("../dev" if (disk / "partition").exists() else "dev")).read_text().strip()
 
     def apply(self, system: System) -> None:
-        for port in system.remote_ports:
-            run("ip", *f"rule add pref 1 iif lo ipproto tcp dport {port} lookup {TABLE}".split())
+        super().apply(system)
         for process in system.processes():
             with suppress(ProcessLookupError):
                 (self.group(process.host) / "cgroup.procs").write_text(str(process.pid))

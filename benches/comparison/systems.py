@@ -108,9 +108,9 @@ class Servers:
             time.sleep(0.1)
         return process.pid
 
-    def lakebed(self, name: str, lakebed: Path, options: list[str]) -> System:
+    def lakebed(self, name: str, lakebed: Path, options: list[str], directory: Path | None = None) -> System:
         port = free_port()
-        tier = Tier(lakebed, self.home / str(port))
+        tier = Tier(lakebed, directory or self.home / str(port))
         command = [lakebed, "up", f"--dir={tier.directory}", f"--pg-bin={self.pg_bin}", f"--pg-port={port}", *options]
         pid = self.serve(lakebed.name, "connection:", *command, *(f"--set={setting}" for setting in self.settings))
         addresses = (
@@ -155,12 +155,21 @@ class Servers:
     def as_postgres(self, command: str, name: str) -> list[object]:
         """A command of Postgres with its directory, which is created if necessary."""
         data, user = self.home / name, []
-        data.mkdir(0o700, exist_ok=True)
+        data.mkdir(exist_ok=True)
+        data.chmod(0o700)
         if os.getuid() == 0:
             owner = pwd.getpwnam("postgres")
             os.chown(data, owner.pw_uid, owner.pw_gid)
             user = ["setpriv", f"--reuid={owner.pw_uid}", f"--regid={owner.pw_gid}", "--init-groups"]
         return [*user, self.pg_bin / command, "-D", data]
+
+
+def split_cores() -> tuple[set[int], set[int]]:
+    """Half for the primary's host, and the rest for this process and all other hosts."""
+    cores = sorted(os.sched_getaffinity(0))
+    primary, others = set(cores[: len(cores) // 2]), set(cores[len(cores) // 2 :])
+    os.sched_setaffinity(0, others)
+    return primary, others
 
 
 def evict(directory: Path) -> None:

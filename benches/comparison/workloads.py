@@ -53,6 +53,8 @@ class Workloads:
     seconds: int
     from_disk: bool
     used: bool
+    # Where pgbench logs each transaction.
+    log: Path | None = None
 
     def sql(self, script: str) -> str:
         return run(self.pg_bin / "psql", "-XqAt", "-v", "ON_ERROR_STOP=1", "-p", self.port, text=script)
@@ -85,7 +87,8 @@ class Workloads:
         return max(1, self.scale // 2)
 
     def transactions(self, clients: int, *options: object) -> Work:
-        output = self.pgbench("-n", "-Mprepared", "-c", clients, "-j", min(clients, 2), "-T", self.seconds, *options)
+        logging = ["--log", f"--log-prefix={self.log}"] if self.log else []
+        output = self.pgbench("-n", "-Mprepared", "-c", clients, "-j", min(clients, 2), "-T", self.seconds, *logging, *options)
         return Work(number("actually processed:", output), number("tps =", output))
 
     def scan(self) -> Work:

@@ -16,8 +16,7 @@ create table orders (o_w_id int, o_d_id int, o_id int, o_c_id int, o_entry_d tim
   o_all_local int, primary key (o_w_id, o_d_id, o_id));
 create table new_order (no_w_id int, no_d_id int, no_o_id int, primary key (no_w_id, no_d_id, no_o_id));
 create table order_line (ol_w_id int, ol_d_id int, ol_o_id int, ol_number int, ol_i_id int, ol_supply_w_id int,
-  ol_delivery_d timestamptz, ol_quantity int, ol_amount numeric(6, 2), ol_dist_info char(24),
-  primary key (ol_w_id, ol_d_id, ol_o_id, ol_number));
+  ol_delivery_d timestamptz, ol_quantity int, ol_amount numeric(6, 2), ol_dist_info char(24));
 create table item (i_id int primary key, i_im_id int, i_name text, i_price numeric(5, 2), i_data text);
 create table stock (s_w_id int, s_i_id int, s_quantity int, s_dist char(24), s_ytd int, s_order_cnt int, s_remote_cnt int,
   s_data text, primary key (s_w_id, s_i_id));
@@ -41,6 +40,7 @@ insert into new_order select w, d, o
 insert into order_line select w, d, o, l, 1 + (random() * 99999)::int, w, case when o < 2101 then now() end, 5,
     random() * 9999, md5(o::text)::char(24)
   from generate_series(1, :warehouses) w, generate_series(1, 10) d, generate_series(1, 3000) o, generate_series(1, 10) l;
+alter table order_line add primary key (ol_w_id, ol_d_id, ol_o_id, ol_number);
 create index on customer (c_w_id, c_d_id, c_last, c_first);
 create index on orders (o_w_id, o_d_id, o_c_id, o_id);
 
