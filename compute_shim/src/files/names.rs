@@ -231,15 +231,19 @@ pub(crate) unsafe fn stat(place: Place<'_>, status: *mut libc::stat, flags: c_in
     };
     // The size functions ask about every fork and segment, so Postgres's own spelling takes one system call.
     let stored = attachment::region().filter(|_| place.directory == libc::AT_FDCWD);
-    match stored.and_then(|it| {
-        Some(
-            it.stored_files()
-                .location(it.stored_files().file(place.path.to_bytes())?),
-        )
-    }) {
-        Some(Location::Local) => return plain(),
-        Some(Location::Remote(blocks)) if remote(blocks).is_some_and(is_data_directory) => return 0,
-        _ => {}
+    if let Some(region) = stored
+        && let Some(file) = region.stored_files().file(place.path.to_bytes())
+    {
+        let (stored, is_here) = (region.stored_files(), |blocks| {
+            remote(blocks).is_some_and(is_data_directory)
+        });
+        match stored.location(file) {
+            // The kernel would search the directory, and remember each name.
+            Location::Local if stored.is_missing(file) && is_here(0) => return errno::fail(libc::ENOENT),
+            Location::Local => return plain(),
+            Location::Remote(blocks) if is_here(blocks) => return 0,
+            _ => {}
+        }
     }
     let known = place.known();
     match locate(known.as_ref()) {

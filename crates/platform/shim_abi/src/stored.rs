@@ -201,6 +201,14 @@ impl<'a> StoredFiles<'a> {
         }
     }
 
+    /// Whether a file is known to be missing without a look at the disk: the tier lacks it, and nothing has opened its relation.
+    pub fn is_missing(&self, file: FileId) -> bool {
+        let main = FileId::new((file.tablespace, file.database), file.numbers().0, 0, 0);
+        self.is_published(file)
+            && !self.has_entry(file)
+            && main.is_some_and(|main| matches!(self.location(main), Location::Remote(_)))
+    }
+
     /// Whether a listing of the local directory may lack files.
     pub fn has_files(&self, directory: Directory) -> bool {
         self.entry(directory_key(directory)).is_some()
@@ -331,6 +339,9 @@ mod tests {
                 Location::Local
             ]
         );
+        let map = |relfilenode| FileId::new((1663, 5), relfilenode, 1, 0).unwrap();
+        let missing = || [file(5, 1024), map(1024), map(1025), map(1026)].map(|it| stored.is_missing(it));
+        assert_eq!(missing(), [false, true, false, false]);
         for late in [Location::Local, Location::Remote(1)] {
             assert!(stored.advance(file(5, 1025), late));
         }

@@ -17,7 +17,7 @@ pub(crate) mod keep;
 mod locations;
 pub(crate) mod names;
 mod neighbours;
-mod open;
+pub(crate) mod open;
 pub(crate) mod prune_hint;
 mod save;
 pub mod server;

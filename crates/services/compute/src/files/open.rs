@@ -22,7 +22,7 @@ use crate::lifecycle::data_dir::make_directories;
 use crate::shared_memory;
 
 /// `FirstNormalObjectId` (`access/transam.h`). Only the catalogs of a new database are created with lower relfilenodes.
-pub(super) const FIRST_NORMAL_OID: u32 = 16384;
+pub(crate) const FIRST_NORMAL_OID: u32 = 16384;
 /// How often a name is checked while a Postgres process creates or removes its file.
 const BUSY_POLL: Duration = Duration::from_millis(1);
 

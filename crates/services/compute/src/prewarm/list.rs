@@ -1,7 +1,7 @@
 //! The pages to prewarm: which are chosen, in what order, and how they are stored.
 //!
-//! Newer pages come first. Among pages of the same hour, short runs do: catalogs, index roots and point reads each cost a
-//! round trip, whereas read-ahead serves a scan.
+//! Newer pages come first. Among pages of the same hour, catalogs do, which every statement needs, and then short runs: index roots and
+//! point reads each cost a round trip, whereas read-ahead serves a scan.
 //!
 //! A list is stored in two [parts](Part) of the same layout. Version 1 has a limit on its pages, and version 2 on its runs.
 //!
@@ -17,6 +17,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use lakebed_types::{ForkNumber, RelTag};
 use prost::Message;
 
+use crate::files::open::FIRST_NORMAL_OID;
+
 /// Most pages in the head of a list: 512 MiB.
 const HEAD_PAGES: usize = 65_536;
 /// Most runs in a list, which then takes 4 MiB of memory.
@@ -31,6 +33,8 @@ const MAX_FORKS: usize = 4096;
 pub const MAX_BYTES: usize = 40 * MAX_RUNS;
 /// A page that no compute has used for this long leaves the list. It spans a weekend.
 const KEPT_HOURS: u32 = 72;
+/// `pg_largeobject` and its index.
+const LARGE_OBJECTS: [u32; 2] = [2613, 2683];
 const VERSION: u8 = Part::Tail as u8;
 
 /// A file of a stored list, with its format version. Each is valid without the other.
@@ -65,6 +69,12 @@ pub struct Run {
 impl Run {
     pub fn end(self) -> u32 {
         self.first.saturating_add(self.count)
+    }
+
+    /// See the module header.
+    fn rank(self) -> impl Ord {
+        let is_users = self.rel.relnode >= FIRST_NORMAL_OID || LARGE_OBJECTS.contains(&self.rel.relnode);
+        (is_users, self.count, self.rel, self.first)
     }
 
     /// Extends this run over `next`, if that starts at most `gap` blocks after it.
@@ -105,8 +115,7 @@ impl Used {
             self.runs.sort_unstable_by_key(|run| (run.rel, run.first));
             self.runs.dedup_by(|next, run| run.absorb(*next, self.gap));
         }
-        self.runs
-            .sort_unstable_by_key(|run| (run.count, run.rel, run.first));
+        self.runs.sort_unstable_by_key(|run| run.rank());
         self.runs.truncate(MAX_RUNS);
     }
 }
@@ -233,7 +242,7 @@ impl List {
 
     fn ranked_runs(&self) -> Vec<(Run, u32)> {
         let mut runs = self.0.clone();
-        runs.sort_unstable_by_key(|(run, hour)| (Reverse(*hour), run.count, run.rel, run.first));
+        runs.sort_unstable_by_key(|(run, hour)| (Reverse(*hour), run.rank()));
         runs
     }
 
@@ -368,6 +377,19 @@ mod tests {
         assert!(list.0.len() == MAX_RUNS && head.joined(&tail) == list);
         let many = List::default().updated(used((0..9000).map(|relnode| (relnode, 0))), 1, usize::MAX);
         assert_eq!(many.0.len(), MAX_FORKS);
+    }
+
+    #[test]
+    fn small_tables_do_not_displace_catalogs() {
+        let catalogs = [1249, 2613]
+            .into_iter()
+            .flat_map(|relnode| [(relnode, 0), (relnode, 1)]);
+        let list = List::default().updated(
+            used(catalogs.chain((20_000..29_000).map(|table| (table, 0)))),
+            1,
+            usize::MAX,
+        );
+        assert_eq!(order(&list)[..3], [(1249, 0), (1249, 1), (20_000, 0)]);
     }
 
     #[test]
