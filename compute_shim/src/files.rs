@@ -32,6 +32,7 @@ mod interrupt;
 pub(crate) mod iov;
 pub(crate) mod limits;
 pub(crate) mod listing;
+mod local_read;
 pub(crate) mod names;
 mod patience;
 pub(crate) mod place;

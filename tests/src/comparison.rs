@@ -246,7 +246,9 @@ impl Comparer<'_> {
             // A primary extends a file with zeros first and logs the page when it has content; that blocks beyond are
             // zeros was compared above. A map is even created so (`vm_extend`), without a record.
             let same = match self.writer {
-                Writer::Recovery => known.is_some_and(|known| known == blocks || self.adds_zeros(rel, blocks..known)),
+                Writer::Recovery => {
+                    known.is_some_and(|known| known == blocks || self.adds_zeros(rel, blocks..known))
+                }
                 Writer::Primary { .. } => known.map_or(rel.fork == ForkNumber::Vm, |known| known <= blocks),
             };
             if !same {

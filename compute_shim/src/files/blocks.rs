@@ -11,7 +11,7 @@ use lakebed_shim_abi::message::{Blocks, Question};
 use lakebed_shim_abi::region::Region;
 use lakebed_shim_abi::slots::{Pin, Slot};
 use lakebed_shim_abi::word::{PINNED, State, Word};
-use lakebed_shim_abi::{PAGE_SIZE, hints, map_page};
+use lakebed_shim_abi::{PAGE_SIZE, admission, hints, map_page};
 use libc::{c_int, off_t, ssize_t};
 
 use crate::base::{errno, real};
@@ -21,7 +21,7 @@ use crate::files::iov::{MAX_BLOCKS, Transfer, blocks};
 use crate::files::patience::Patience;
 use crate::files::socket::{Delivery, Reply, ask_until_interrupt, now_us, tell};
 use crate::files::status::Status;
-use crate::files::{bypass, death};
+use crate::files::{bypass, death, local_read};
 
 /// Most blocks of one question.
 const MAX_FILL: usize = 64;
@@ -76,6 +76,9 @@ fn failed_read(error: c_int) -> Result<ssize_t, c_int> {
 /// Requests the blocks that a read of `first..end` makes worth fetching.
 fn read_ahead(file: &File, first: u32, end: u32) {
     let control = file.region.control();
+    if control.admission.sheds() && end - first == 1 && !follows_last_reads(file, first) {
+        return;
+    }
     let count = with_words(file);
     let cost = || MissCost::new(control.miss_cost.load(Ordering::Relaxed));
     let adjusted = control.admission.for_read_ahead();
@@ -92,6 +95,18 @@ fn read_ahead(file: &File, first: u32, end: u32) {
     }
 }
 
+/// Whether this process seems to scan the file. Otherwise the present pages around a shed one would make any miss look like a scan.
+fn follows_last_reads(file: &File, block: u32) -> bool {
+    const NEAR: u32 = 16;
+    static LAST: [[AtomicU32; 2]; 16] = [const { [const { AtomicU32::new(0) }; 2] }; 16];
+    let [last, before] = &LAST[file.slot.of().slot as usize % LAST.len()];
+    let last = last.swap(block, Ordering::Relaxed);
+    let before = before.swap(last, Ordering::Relaxed);
+    [block.abs_diff(last), last.abs_diff(before)]
+        .iter()
+        .all(|step| (1..=NEAR).contains(step))
+}
+
 fn read_sized<const N: usize>(file: &File, into: &impl Transfer, offset: off_t) -> Result<ssize_t, c_int> {
     let (first, last) = blocks(offset as u64, into.bytes());
     let mut seen = [0u64; N];
@@ -103,7 +118,7 @@ fn read_sized<const N: usize>(file: &File, into: &impl Transfer, offset: off_t) 
                 Err(error) => return failed_read(error),
             }
         }
-        let result = into.read_at(file.fd, offset);
+        let result = local_read::read(file.region, file.fd, into, offset);
         // Pairs with the evictor: had it punched a hole before our read, its word would be visible now.
         fence(Ordering::SeqCst);
         let unchanged = end == last.min(with_words(file))
@@ -157,7 +172,7 @@ fn write_sized<const N: usize>(file: &File, from: &impl Transfer, offset: off_t)
     let is_one_page = from.bytes() == PAGE_SIZE && begin.is_multiple_of(page) && first < end;
     let was_present = before[0].state() == State::Present && before[0].bits() != 0;
     let is_map = file.slot.file().numbers().1 == map_page::FORK;
-    let sets_hints = is_one_page && was_present && !is_map && sets_only_hints(file.fd, from, offset);
+    let sets_hints = is_one_page && was_present && !is_map && sets_only_hints(file, from, offset);
     let result = from.write_at(file.fd, offset);
     file.slot.touch();
     let kept = errno::Kept::now();
@@ -185,17 +200,26 @@ fn write_sized<const N: usize>(file: &File, from: &impl Transfer, offset: off_t)
     Ok(result)
 }
 
-/// Compares the page that is about to be written with the one in the file, whose block this process holds.
-fn sets_only_hints(fd: c_int, from: &impl Transfer, offset: off_t) -> bool {
-    let _kept = errno::Kept::now();
-    let mut old = hints::Header::default();
+/// Whether the tier already has all else of the page that is about to be written. This process holds its block.
+///
+/// The old page may have left the kernel's cache, so it is read only where the LSN cannot tell.
+fn sets_only_hints(file: &File, from: &impl Transfer, offset: off_t) -> bool {
     let [buffer] = from.buffers() else { return false };
-    // SAFETY: room on the stack, and the start of the caller's buffer, which is a whole page.
-    unsafe {
-        let read = real::pread()(fd, old.as_mut_ptr().cast(), old.len(), offset);
-        read == old.len() as ssize_t
-            && hints::only_hints_differ(&old, &buffer.iov_base.cast::<hints::Header>().read())
+    // SAFETY: the caller's buffer, which is a whole page. Other processes may set hints in it, on which the result does not depend.
+    let page = &unsafe { buffer.iov_base.cast::<[u8; PAGE_SIZE]>().read() };
+    if !file.region.control().admission.is_settled(page) {
+        return false;
     }
+    let (_kept, mut old) = (errno::Kept::now(), hints::Header::default());
+    // SAFETY: room on the stack.
+    let mut read_old = || unsafe {
+        real::pread()(file.fd, old.as_mut_ptr().cast(), old.len(), offset) == old.len() as ssize_t
+    };
+    !admission::is_all_visible(page)
+        || (read_old()
+            && page
+                .first_chunk()
+                .is_some_and(|new| hints::only_hints_differ(&old, new)))
 }
 
 /// The epoch of blocks that the caller has changed and still holds.

@@ -1,13 +1,18 @@
 //! Reads and writes of shared buffers that stay out of a full cache. See [`lakebed_shim_abi::admission`].
 
+use core::sync::atomic::{Ordering, fence};
+
 use lakebed_shim_abi::PAGE_SIZE;
-use lakebed_shim_abi::word::State;
+use lakebed_shim_abi::slots::Pin;
+use lakebed_shim_abi::word::{State, Word};
 use libc::{c_int, off_t};
 
+use crate::base::{errno, real};
 use crate::files::blocks::{self, File};
 use crate::files::caller::{self, Section};
 use crate::files::interrupt::Call;
 use crate::files::iov::{self, Transfer};
+use crate::files::socket::now_us;
 use crate::postgres::commits::is_in_io;
 
 /// The block and the buffer of a transfer that may stay out. `event` is the wait event of Postgres's storage manager.
@@ -23,7 +28,6 @@ fn candidate(
         && buffer.iov_len == PAGE_SIZE
         && (offset as usize).is_multiple_of(PAGE_SIZE)
         && (first + 1..=blocks::with_words(file)).contains(&end)
-        && blocks::load(file, first).state() == State::Absent
         && file.slot.is_evictable()
         && is_in_io(event);
     is_candidate.then_some((first, buffer.iov_base.cast()))
@@ -52,7 +56,9 @@ pub(crate) fn read(file: &File, into: &impl Transfer, offset: off_t) -> Result<b
     let stamp = admission.stamp(|| {
         // SAFETY: Postgres's buffer, which nothing else uses during the read.
         let page = unsafe { &mut *page };
+        let began = now_us();
         let fetched = blocks::fetch(file, block, 1, Some((index, mailbox)), Some(Call::Read));
+        admission.fetch_waits.add(1, now_us() - began);
         mailbox.release(fetched.is_ok().then_some(&mut *page));
         fetched.and(Ok(&*page))
     });
@@ -66,10 +72,51 @@ pub(crate) fn read(file: &File, into: &impl Transfer, offset: off_t) -> Result<b
 
 /// False if the page must be written to the file.
 pub(crate) fn write(file: &File, from: &impl Transfer, offset: off_t) -> bool {
-    candidate(file, from, offset, b"DataFileWrite").is_some_and(|(block, page)| {
-        // SAFETY: Postgres's buffer. Other processes may set hints in it, on which the result does not depend.
-        let page = &unsafe { page.read() };
-        let admission = &file.region.control().admission;
-        caller::is_postgres() && admission.skips(page, || blocks::load(file, block))
-    })
+    let Some((block, page)) =
+        candidate(file, from, offset, b"DataFileWrite").filter(|_| caller::is_postgres())
+    else {
+        return false;
+    };
+    // SAFETY: Postgres's buffer. Other processes may set hints in it, on which the result does not depend.
+    let page = &unsafe { page.read() };
+    let admission = &file.region.control().admission;
+    match blocks::load(file, block) {
+        word if word.state() == State::Present => admission.sheds() && shed(file, block, word, page),
+        _ => admission.skips(page, || match blocks::load(file, block) {
+            // It was stored meanwhile, and this process does not hold it.
+            word if word.state() == State::Present => word.next(State::Busy, 0),
+            word => word,
+        }),
+    }
+}
+
+/// Removes the outdated page of a present block, if the tier has the new one.
+fn shed(file: &File, block: u32, word: Word, page: &[u8; PAGE_SIZE]) -> bool {
+    let (control, _kept) = (file.region.control(), errno::Kept::now());
+    let Ok(section) = Section::enter() else {
+        return false;
+    };
+    if !blocks::claim(&section, file, block, word) {
+        return false;
+    }
+    // A later pin finds the block absent, and fills it.
+    fence(Ordering::SeqCst);
+    if file.slot.pin() != Pin::None || !control.admission.skips(page, || word) {
+        blocks::store(file, block, word);
+        return false;
+    }
+    let (hole, bytes) = (
+        libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE,
+        PAGE_SIZE as off_t,
+    );
+    // SAFETY: no pointers.
+    let punch = || match unsafe { real::fallocate()(file.fd, hole, off_t::from(block) * bytes, bytes) } {
+        0 => Ok(()),
+        _ => Err(()),
+    };
+    // After a failure, no reader trusts a page without its word, so the block can be absent either way.
+    let _ = control.holes.change(punch);
+    file.slot.touch();
+    blocks::store(file, block, word.next(State::Busy, 0).next(State::Absent, 0));
+    true
 }

@@ -11,8 +11,8 @@ use lakebed_shim_abi::word::{State, Word};
 use libc::{c_int, off_t, ssize_t};
 
 use crate::base::errno;
-use crate::files::attachment;
 use crate::files::iov::{Transfer, blocks};
+use crate::files::{attachment, local_read};
 
 /// By descriptor number: the slot that it last had, plus one.
 static GUESSES: [AtomicU32; 1024] = [const { AtomicU32::new(0) }; 1024];
@@ -40,7 +40,7 @@ pub(crate) fn attempt(fd: c_int, into: &impl Transfer, offset: off_t) -> Option<
     let count = region
         .control()
         .holes
-        .unchanged_during(|| into.read_at(fd, offset));
+        .unchanged_during(|| local_read::read(region, fd, into, offset));
     errno::set(kept);
     count.filter(|count| *count == bytes as ssize_t && !into.has_zero_page(bytes))
 }

@@ -1,5 +1,7 @@
 //! Scattered reads and writes stay out of a full cache, and results equal those of stock Postgres.
 
+use std::os::unix::fs::MetadataExt;
+
 use lakebed_pgtest::{Installation, wait_until};
 use lakebed_tests::Compute;
 use postgres::error::SqlState;
@@ -110,4 +112,63 @@ fn scattered_pages_stay_out_on_15() {
 #[test]
 fn scattered_pages_stay_out_on_18_with_checksums() {
     scattered_pages_stay_out(Installation::newest(), true);
+}
+
+#[test]
+fn a_shedding_cache_frees_the_pages_that_postgres_writes_back() {
+    let postgres = Installation::default_15();
+    let pair = Pair::start_with(postgres.clone(), false, 512 << 20, |tier| {
+        let (directory, shed) = (tier.home().join("disk/compute"), ("LAKEBED_TEST_SHED", 1));
+        Compute::start_with_variable(&postgres, &tier.connect("main"), &directory, &OPTIONS[1..], shed)
+    });
+    let mut both = pair.sessions();
+    both.same(&format!("{WIDE}; {}; {BY_INDEX}", insert(1, PAGES)));
+    both.same("create table hot with (fillfactor = 10) as select * from t where k <= 40");
+    let stored = |table: &str| {
+        let path = pair
+            .compute
+            .sql(&[&format!("select pg_relation_filepath('{table}')")]);
+        pair.compute.data_dir().join(path).metadata().unwrap().blocks() / 16
+    };
+    // Its changes stay in shared buffers until a round has settled `cold`, and thus them too.
+    let hot = "select sum(v) from hot";
+    let cold = "create table cold with (fillfactor = 10) as table t";
+    for statement in ["checkpoint", "update hot set v = k", hot, hot, cold] {
+        both.same(statement);
+    }
+    // The first read of a page sets its hints, so Postgres writes it back.
+    let read = |pages: &str| {
+        format!(
+            "select sum(k) from cold where ctid = any (array(select ('(' || 2 * n || ',1)')::tid from {pages} n))"
+        )
+    };
+    let mut steps = 0..;
+    wait_until("a round", || {
+        for step in steps.by_ref().take(20) {
+            both.same(&format!(
+                "update t set v = v + k where {}; {hot}",
+                scattered(step)
+            ));
+        }
+        both.same(&read(&format!("abs({})", PAGES / 2 - 100 - steps.start / 20)));
+        stored("cold") < PAGES.into()
+    });
+    assert_eq!(stored("hot"), 40);
+    both.same("checkpoint");
+    assert_eq!(stored("hot"), 0);
+
+    // Every other page leaves, and a scan still fetches them in batches.
+    both.same(&format!(
+        "{}; checkpoint",
+        read(&format!("generate_series(0, {PAGES} / 2)"))
+    ));
+    let left = stored("cold");
+    assert!((2000..2500).contains(&left), "{left} pages");
+    let before = metric(&pair.compute, "blocks_waited_for_total");
+    both.same("select sum(k) from cold");
+    let misses = metric(&pair.compute, "blocks_waited_for_total") - before;
+    assert!(misses < 500, "{misses} misses in a scan");
+    both.same(&format!("{ROWS}; {hot}"));
+    assert_eq!(pair.compute.status()["local_cache"]["disk_is_slow"], true);
+    assert_eq!(counter(&pair.compute, "pages_evicted"), 0);
 }

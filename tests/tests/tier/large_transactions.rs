@@ -48,6 +48,17 @@ impl Sessions {
 
 impl Pair {
     pub fn start(postgres: Installation, data_checksums: bool, disk_bytes: u64, options: &[&str]) -> Pair {
+        Pair::start_with(postgres, data_checksums, disk_bytes, |tier| {
+            tier.compute_with("main", "disk/compute", options)
+        })
+    }
+
+    pub fn start_with(
+        postgres: Installation,
+        data_checksums: bool,
+        disk_bytes: u64,
+        compute: impl FnOnce(&Tier) -> Compute,
+    ) -> Pair {
         // Segments are scaled down with the disk.
         let arguments = vec!["--wal-segsize=1".to_owned()];
         let mut stock = Cluster::init_with(
@@ -66,7 +77,7 @@ impl Pair {
         let tier = Tier::start_from(&shape, Some(&stock.data_dir()));
         stock.start(&["fsync=off", "full_page_writes=off", "autovacuum=off"]);
         let disk = SmallDisk::mount(&tier.home().join("disk"), disk_bytes);
-        let compute = tier.compute_with("main", "disk/compute", options);
+        let compute = compute(&tier);
         Pair {
             stock,
             compute,

@@ -6,14 +6,16 @@
 //!   at its next miss if that comes soon, and after a few misses if the cache would have kept it between them.
 //! * A write of an absent block is *skipped* if the evictor could remove the page at once.
 //!
+//! A cache whose disk is slower than the pageservers counts as full. It also *sheds*: such a write of a present block makes it absent.
+//!
 //! | Bits of a stamp | Hold |
 //! |---|---|
 //! | 0 | 1 |
 //! | 1–13 | The time of the read, on a clock that bypassing reads advance. When it wraps, a page may be stored early. |
 //! | 14–31 | For an all-visible page, the settled LSN at that time, as a distance from the boot LSN that is rounded down |
 
-use core::sync::atomic::AtomicU64;
 use core::sync::atomic::Ordering::{Relaxed, SeqCst};
+use core::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 
 use crate::PAGE_SIZE;
 use crate::hints::PD_ALL_VISIBLE;
@@ -48,6 +50,33 @@ pub struct Admission {
     bypassed: AtomicU64,
     skipped: AtomicU64,
     candidates: AtomicU64,
+    sheds: AtomicBool,
+    settled_epoch: AtomicU32,
+    /// A sample of Postgres's reads that the kernel's cache could not serve.
+    pub disk_waits: Waits,
+    /// Those of bypassing reads.
+    pub fetch_waits: Waits,
+}
+
+/// A count of waits, and their total time.
+#[repr(C)]
+#[derive(Debug, Default)]
+pub struct Waits {
+    count: AtomicU64,
+    microseconds: AtomicU64,
+}
+
+impl Waits {
+    /// Counts a wait that stands for `weight` of them.
+    pub fn add(&self, weight: u64, microseconds: u64) {
+        self.microseconds.fetch_add(weight * microseconds, Relaxed);
+        self.count.fetch_add(weight, Relaxed);
+    }
+
+    /// The count, and the microseconds.
+    pub fn totals(&self) -> (u64, u64) {
+        (self.count.load(Relaxed), self.microseconds.load(Relaxed))
+    }
 }
 
 impl Admission {
@@ -55,6 +84,16 @@ impl Admission {
     pub fn set_window(&self, pages: u64) {
         let step = (u64::from(WINDOW) << 32) / pages.max(FEWEST_PAGES);
         self.step.store(if pages == 0 { 0 } else { step }, Relaxed);
+    }
+
+    /// See [`Admission::sheds`].
+    pub fn set_shedding(&self, sheds: bool) {
+        self.sheds.store(sheds, Relaxed);
+    }
+
+    /// Whether a skipped write may also remove the block's outdated page.
+    pub fn sheds(&self) -> bool {
+        self.sheds.load(Relaxed)
     }
 
     /// Allows skipped writes, on a compute that first reads at `boot`.
@@ -66,6 +105,11 @@ impl Admission {
     /// Records that every transaction that wrote WAL up to `lsn` has ended, and that no new fetch reads at a lower LSN.
     pub fn settle(&self, lsn: u64) {
         self.settled.fetch_max(lsn, SeqCst);
+    }
+
+    /// Records that the evictor may take every page that was written up to this epoch.
+    pub fn settle_epoch(&self, epoch: u32) {
+        self.settled_epoch.fetch_max(epoch, SeqCst);
     }
 
     /// Whether any page may be left out of the files.
@@ -120,24 +164,38 @@ impl Admission {
         }
     }
 
+    /// Whether the tier has this page but for its hints, as far as its LSN can tell.
+    pub fn is_settled(&self, page: &Page) -> bool {
+        lsn_covers_changes(page) && lsn(page) <= self.settled.load(SeqCst)
+    }
+
     /// Whether Postgres's write of a buffer can be skipped, which is then counted. The file must be evictable.
+    ///
+    /// If the block is present, the caller must hold it from before this call, and then make it absent.
     pub fn skips(&self, page: &Page, word: impl FnOnce() -> Word) -> bool {
         // In this order: a fetch at a lower LSN began earlier, so it holds the block or has made it present.
         let settled = self.settled.load(SeqCst);
         let (word, lsn) = (word(), lsn(page));
-        // Vacuum sets this flag without advancing the LSN. The tier has it if it had it at the read, and no change has followed.
+        // The tier has the all-visible flag if it had it at the read, and no change has followed.
         let settled_at_read =
             f64::from_bits(u64::from(word.epoch() >> DISTANCE_SHIFT) << DROPPED_BITS) as u64;
-        let tier_is_all_visible = self.distance(lsn) <= settled_at_read;
-        if word.state() != State::Absent
-            || !lsn_covers_changes(page)
-            || (is_all_visible(page) && !tier_is_all_visible)
-        {
+        let may_skip = match word.state() {
+            State::Absent => !is_all_visible(page) || self.distance(lsn) <= settled_at_read,
+            // The evictor has the same rules. An older LSN can be that of an unlogged copy.
+            State::Present => {
+                self.sheds() && !is_all_visible(page) && word.bits() != 0 && self.distance(lsn) > 1
+            }
+            State::Busy | State::Evicting => false,
+        };
+        if !may_skip || !lsn_covers_changes(page) {
             return false;
         }
         self.candidates.fetch_add(1, Relaxed);
-        self.skipped.fetch_add(u64::from(lsn <= settled), Relaxed);
-        lsn <= settled
+        // A copied file has the LSNs of its source, so only the epoch tells that the tier has that file.
+        let is_skipped = lsn <= settled
+            && (word.state() == State::Absent || word.epoch() <= self.settled_epoch.load(SeqCst));
+        self.skipped.fetch_add(is_skipped.into(), Relaxed);
+        is_skipped
     }
 
     /// Reads that bypassed the files.
@@ -172,7 +230,8 @@ fn lsn(page: &Page) -> u64 {
     u64::from_le_bytes([e, f, g, h, a, b, c, d])
 }
 
-fn is_all_visible(page: &Page) -> bool {
+/// Vacuum sets this flag without advancing the page's LSN.
+pub fn is_all_visible(page: &Page) -> bool {
     half(page, 10) & PD_ALL_VISIBLE != 0
 }
 

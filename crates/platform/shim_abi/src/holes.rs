@@ -1,4 +1,4 @@
-//! Tells a reader whether the sidecar has filled or punched a hole, in any file, during its read.
+//! Tells a reader whether a hole was filled or punched, in any file, during its read.
 //!
 //! At all other times, each page of a local file is either right or all zeros.
 
@@ -14,7 +14,7 @@ pub struct Holes {
 }
 
 impl Holes {
-    /// For the sidecar: runs a system call that fills or punches holes.
+    /// Runs a system call that fills or punches holes.
     pub fn change<E>(&self, call: impl FnOnce() -> Result<(), E>) -> Result<(), E> {
         self.started.fetch_add(1, SeqCst);
         fence(SeqCst);

@@ -13,6 +13,7 @@
 mod checkpoints;
 mod rounds;
 mod session;
+mod slow_disk;
 mod space;
 pub(crate) mod start_point;
 
@@ -39,6 +40,7 @@ use crate::files::{FileCounters, Files};
 use crate::limits::Limits;
 use crate::replica::progress::Progress;
 use rounds::Rounds;
+use slow_disk::{SlowDisk, Totals};
 use space::{AT_ONCE, Space, automatic_bound};
 use start_point::StartPoint;
 
@@ -55,6 +57,10 @@ const OVERRUN_LOOK: Duration = Duration::from_millis(200);
 const DELAY_REPORTS: Duration = Duration::from_secs(7);
 /// Pause after a round that failed or found nothing.
 const REST: Duration = Duration::from_secs(5);
+/// While it sheds, the cache admits pages as a full one of at most this size would.
+const SHEDDING_BYTES: u64 = 64 << 20;
+/// Makes a test's compute shed on any disk.
+const SHED_VARIABLE: &str = "LAKEBED_TEST_SHED";
 
 /// What is known of it.
 #[derive(Debug, Default)]
@@ -93,6 +99,8 @@ pub struct LocalCache {
     is_blocked: AtomicBool,
     /// The evictor is skipping measurements.
     is_idle: AtomicBool,
+    is_full: AtomicBool,
+    is_shedding: AtomicBool,
     /// Copies of counters, as of the last measurement.
     restored: AtomicU64,
     bypassed: AtomicU64,
@@ -220,6 +228,7 @@ impl LocalCache {
             "pages_evicted": files.evicted.load(Ordering::Relaxed),
             "pages_bypassed": self.bypassed.load(Ordering::Relaxed),
             "page_writes_skipped": self.skipped.load(Ordering::Relaxed),
+            "disk_is_slow": self.is_shedding.load(Ordering::Relaxed),
             "pages_with_restored_command_ids": self.restored.load(Ordering::Relaxed),
             "throttled_ms": self.throttled_ms.load(Ordering::Relaxed),
             "waits_for": waits_for.as_ref().map(|(what, _)| what),
@@ -299,7 +308,9 @@ impl Evictor {
 
     async fn keep_bound(&self, mut horizons: watch::Receiver<Horizon>, report: watch::Sender<Pass>) {
         let (mut hand, mut complained) = (Hand::default(), false);
+        let mut disk = SlowDisk::new(Instant::now());
         loop {
+            self.watch_disk(&mut disk);
             let (horizon, activity) = (*horizons.borrow_and_update(), self.activity());
             self.cache.is_idle.store(false, Ordering::Relaxed);
             match self.pass(horizon, &mut hand).await {
@@ -344,6 +355,24 @@ impl Evictor {
         }
     }
 
+    fn watch_disk(&self, disk: &mut SlowDisk) {
+        let admission = &self.region.control().admission;
+        let totals = Totals {
+            disk: admission.disk_waits.totals(),
+            fetches: admission.fetch_waits.totals(),
+            writes: self.region.slot_table().progress() + admission.skipped(),
+        };
+        let sheds = disk.observe(Instant::now(), totals) || std::env::var_os(SHED_VARIABLE).is_some();
+        admission.set_shedding(sheds);
+        match (self.cache.is_shedding.swap(sheds, Ordering::Relaxed), sheds) {
+            (false, true) => {
+                tracing::info!("reads queue at the local disk; leaving changed pages to the pageservers")
+            }
+            (true, false) => tracing::info!("storing changed pages on the local disk again"),
+            _ => {}
+        }
+    }
+
     /// Counters of WAL writes, fetches, new and removed files, and waits for space.
     fn activity(&self) -> [u64; 4] {
         let control = self.region.control();
@@ -377,7 +406,13 @@ impl Evictor {
         let admission = &self.region.control().admission;
         self.cache.bypassed.store(admission.bypassed(), Ordering::Relaxed);
         self.cache.skipped.store(admission.skipped(), Ordering::Relaxed);
-        admission.set_window(space.full_bytes(admission.is_full()) / PAGE_SIZE as u64);
+        let full = space.full_bytes(self.cache.is_full.load(Ordering::Relaxed));
+        self.cache.is_full.store(full > 0, Ordering::Relaxed);
+        let window = match admission.sheds() {
+            true => space.limit.min(SHEDDING_BYTES),
+            false => full,
+        };
+        admission.set_window(window / PAGE_SIZE as u64);
         Ok(pass)
     }
 

@@ -10,14 +10,15 @@ use crate::local_cache::Storage;
 /// The shortest time between two updates.
 const INTERVAL: Duration = Duration::from_millis(20);
 
-/// Keeps the cost current while pages are fetched. Once the cache has been full, it stays at the lowest.
+/// Keeps the cost current while pages are fetched. Once the cache has been full or has shed pages, it stays at the lowest.
 pub(crate) async fn publish(storage: Storage) {
     let (files, times) = (&storage.files, storage.files.pages().response_times());
     let set = |cost: MissCost| {
         let shared = &storage.region.control().miss_cost;
         shared.store(cost.pages(), Ordering::Relaxed);
     };
-    while files.counters().evicted.load(Ordering::Relaxed) == 0 {
+    let admission = &storage.region.control().admission;
+    while files.counters().evicted.load(Ordering::Relaxed) == 0 && !admission.sheds() {
         let limit = storage.cache.limit();
         set(match times.page_in_batch() {
             _ if limit > 0 && files.open_bytes() > limit => MissCost::LOWEST,

@@ -1,6 +1,7 @@
 use super::*;
 use crate::demand::tests::random;
 use crate::demand::{self, MissCost};
+use crate::word::PINNED;
 
 const BOOT: u64 = 0xFFFF_FFF0;
 const PRESENT: Word = Word::ABSENT.next(State::Present, 0);
@@ -103,6 +104,22 @@ fn only_logged_pages_of_tables_and_btrees_are_skipped() {
 }
 
 #[test]
+fn only_a_shedding_cache_drops_a_present_page_and_only_one_that_the_evictor_could_take() {
+    let admission = full(1);
+    admission.settle(BOOT + 1);
+    admission.settle_epoch(7);
+    let [settled, copied, pinned] = [7, 8, PINNED].map(|epoch| PRESENT.next(State::Present, epoch));
+    let skipped = |lsn| {
+        [settled, copied, pinned, Word::from_bits(0)]
+            .map(|word| admission.skips(&page(lsn, false, 8192, 0), || word))
+    };
+    assert_eq!(skipped(BOOT + 1), [false; 4]);
+    admission.set_shedding(true);
+    assert_eq!(skipped(BOOT + 1), [true, false, false, false]);
+    assert_eq!([skipped(BOOT), skipped(BOOT + 2)], [[false; 4]; 2]);
+}
+
+#[test]
 fn a_round_during_the_decision_does_not_count() {
     let admission = full(1);
     let word = || {
@@ -128,7 +145,7 @@ fn a_round_during_the_fetch_does_not_count() {
 /// One block under updates, vacuums, rounds, prefetches and evictions. A version is the page's LSN and its all-visible flag.
 #[test]
 fn postgres_reads_the_version_that_it_last_wrote() {
-    let mut skipped = [0, 0];
+    let mut skipped = [0; 3];
     for seed in 0..2000 {
         let (admission, mut pick) = (full(1), random(seed));
         let heap = |(lsn, is_all_visible)| page(lsn, is_all_visible, 8192, 0);
@@ -150,7 +167,11 @@ fn postgres_reads_the_version_that_it_last_wrote() {
                 (0, true, _) => wal.push((BOOT + wal.len() as u64, false)),
                 (1, true, _) => wal.push((latest.0, true)),
                 (2 | 3, true, _) => {
+                    admission.set_shedding(pick(2) == 0);
                     match admission.skips(&heap(latest), || word) {
+                        true if word.state() == State::Present => {
+                            (word, skipped[2]) = (Word::ABSENT, skipped[2] + 1)
+                        }
                         true => skipped[usize::from(latest.1)] += 1,
                         false => (word, file, written_at) = (PRESENT, latest, wal.len() - 1),
                     }

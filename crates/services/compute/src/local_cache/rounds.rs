@@ -228,6 +228,7 @@ impl<'a> Rounds<'a> {
             previous = self.lease.replace((lease, renewals));
         }
         admission.settle(files.command_ids.settled().min(files.pages().read_lsn()).0);
+        admission.settle_epoch(settled.unwrap_or(0));
         self.open = open;
         self.horizon.send_modify(|horizon| {
             horizon.ingested = epoch;

@@ -1,0 +1,168 @@
+//! Decides when the cache [sheds](lakebed_shim_abi::admission) written pages. Pure.
+//!
+//! A page that is changed between two reads costs the disk a write and a read, and costs the tier one fetch. Shedding therefore starts when
+//! reads queue at the disk. It relieves the disk, after which only storing pages again can show whether it is still needed. So it ends
+//! after a time, which doubles whenever it must soon start again. It also ends if fetches are slower than the disk was, or if writes stop.
+
+use std::time::{Duration, Instant};
+
+/// The shortest time between two decisions.
+const WINDOW: Duration = Duration::from_secs(2);
+/// The mean wait of a disk with a queue. Even an idle network volume is faster.
+const SLOW_US: u64 = 2000;
+/// Fewer waits than this give no mean, and fewer writes in a second are not worth sparing.
+const ENOUGH: u64 = 50;
+const SHORTEST_HOLD: Duration = Duration::from_secs(60);
+const LONGEST_HOLD: Duration = Duration::from_secs(16 * 60);
+/// Shedding outlasts a pause of the writes that is shorter than this.
+const QUIET: Duration = Duration::from_secs(20);
+
+/// Counters that only rise. A pair has a number of waits, and their microseconds.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Totals {
+    pub(super) disk: (u64, u64),
+    pub(super) fetches: (u64, u64),
+    pub(super) writes: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Mode {
+    /// Shedding may not start before this time.
+    Storing { earliest: Instant },
+    Shedding {
+        until: Instant,
+        disk_us: u64,
+        written: Instant,
+    },
+}
+
+#[derive(Debug)]
+pub(super) struct SlowDisk {
+    mode: Mode,
+    hold: Duration,
+    /// At the last decision. Fetches accumulate until they give a mean.
+    before: (Instant, Totals),
+}
+
+fn mean(now: (u64, u64), before: (u64, u64)) -> Option<u64> {
+    let count = now.0.wrapping_sub(before.0);
+    (count >= ENOUGH).then(|| now.1.wrapping_sub(before.1) / count)
+}
+
+impl SlowDisk {
+    pub(super) fn new(now: Instant) -> SlowDisk {
+        SlowDisk {
+            mode: Mode::Storing { earliest: now },
+            hold: Duration::ZERO,
+            before: (now, Totals::default()),
+        }
+    }
+
+    /// Returns whether to shed.
+    pub(super) fn observe(&mut self, now: Instant, totals: Totals) -> bool {
+        if now - self.before.0 >= WINDOW {
+            self.decide(now, totals);
+        }
+        matches!(self.mode, Mode::Shedding { .. })
+    }
+
+    fn decide(&mut self, now: Instant, totals: Totals) {
+        let (since, before) = std::mem::replace(&mut self.before, (now, totals));
+        let is_written = totals.writes.wrapping_sub(before.writes) / (now - since).as_secs() >= ENOUGH;
+        match &mut self.mode {
+            Mode::Storing { earliest } => {
+                let slow = mean(totals.disk, before.disk).filter(|disk_us| *disk_us >= SLOW_US);
+                if let Some(disk_us) = slow.filter(|_| is_written && now >= *earliest) {
+                    self.hold = match now < *earliest + self.hold {
+                        true => LONGEST_HOLD.min(self.hold * 2),
+                        false => SHORTEST_HOLD,
+                    };
+                    let (until, written) = (now + self.hold, now);
+                    self.mode = Mode::Shedding {
+                        until,
+                        disk_us,
+                        written,
+                    };
+                }
+            }
+            Mode::Shedding {
+                until,
+                disk_us,
+                written,
+            } => {
+                let fetch_us = mean(totals.fetches, before.fetches);
+                if fetch_us.is_none() {
+                    self.before.1.fetches = before.fetches;
+                }
+                if is_written {
+                    *written = now;
+                }
+                // The queue may have grown since the start.
+                *disk_us = mean(totals.disk, before.disk).unwrap_or(0).max(*disk_us);
+                if fetch_us > Some(*disk_us) {
+                    self.mode = Mode::Storing {
+                        earliest: now + self.hold,
+                    };
+                } else if now >= *until || now - *written >= QUIET {
+                    self.mode = Mode::Storing { earliest: now };
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The seconds of an hour at which shedding starts or ends. `second` gives the microseconds of a disk read and of a fetch, and the writes.
+    fn changes(second: impl Fn(u64, bool) -> [u64; 3]) -> Vec<u64> {
+        let (start, mut totals, mut sheds) = (Instant::now(), Totals::default(), false);
+        let mut policy = SlowDisk::new(start);
+        let changes = (1..3600).filter(|time| {
+            let [disk_us, fetch_us, writes] = second(*time, sheds);
+            let fetches = if sheds { 10 } else { 0 };
+            totals.disk = (totals.disk.0 + 100, totals.disk.1 + 100 * disk_us);
+            totals.fetches = (totals.fetches.0 + fetches, totals.fetches.1 + fetches * fetch_us);
+            totals.writes += writes;
+            let decided = policy.observe(start + Duration::from_secs(*time), totals);
+            std::mem::replace(&mut sheds, decided) != decided
+        });
+        changes.collect()
+    }
+
+    #[test]
+    fn neither_a_fast_disk_nor_one_that_is_only_read_sheds() {
+        assert_eq!(changes(|_, _| [1000, 300, 5000]), [0; 0]);
+        assert_eq!(changes(|_, _| [9000, 300, 10]), [0; 0]);
+    }
+
+    #[test]
+    fn a_disk_that_stays_too_slow_is_tried_ever_more_rarely() {
+        let found = changes(|_, sheds| [if sheds { 500 } else { 6000 }, 1500, 3000]);
+        assert_eq!(
+            found,
+            [2, 62, 64, 184, 186, 426, 428, 908, 910, 1870, 1872, 2832, 2834]
+        );
+    }
+
+    #[test]
+    fn a_stall_costs_one_short_hold_however_often_it_recurs() {
+        let found = changes(|time, _| [if time % 1000 == 100 { 50_000 } else { 200 }, 1500, 3000]);
+        assert_eq!(found, [100, 160, 1100, 1160, 2100, 2160, 3100, 3160]);
+    }
+
+    #[test]
+    fn slower_pageservers_end_it_and_are_tried_ever_more_rarely() {
+        let found = changes(|_, _| [6000, 30_000, 3000]);
+        assert_eq!(found[..8], [2, 8, 68, 74, 194, 200, 440, 446]);
+    }
+
+    #[test]
+    fn it_ends_with_the_writes() {
+        assert_eq!(
+            changes(|time, _| [6000, 1500, if time <= 10 { 3000 } else { 0 }]),
+            [2, 30]
+        );
+    }
+}
