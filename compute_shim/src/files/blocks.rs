@@ -207,7 +207,7 @@ fn sets_only_hints(file: &File, from: &impl Transfer, offset: off_t) -> bool {
     let [buffer] = from.buffers() else { return false };
     // SAFETY: the caller's buffer, which is a whole page. Other processes may set hints in it, on which the result does not depend.
     let page = &unsafe { buffer.iov_base.cast::<[u8; PAGE_SIZE]>().read() };
-    if !file.region.control().admission.is_settled(page) {
+    if !file.region.control().admission.is_settled_heap(page) {
         return false;
     }
     let (_kept, mut old) = (errno::Kept::now(), hints::Header::default());
@@ -215,7 +215,8 @@ fn sets_only_hints(file: &File, from: &impl Transfer, offset: off_t) -> bool {
     let mut read_old = || unsafe {
         real::pread()(file.fd, old.as_mut_ptr().cast(), old.len(), offset) == old.len() as ssize_t
     };
-    !admission::is_all_visible(page)
+    let is_logged = file.slot.is_evictable();
+    (is_logged && !admission::is_all_visible(page))
         || (read_old()
             && page
                 .first_chunk()

@@ -7,7 +7,7 @@ use lakebed_shim_abi::slots::Pin;
 use lakebed_shim_abi::word::{State, Word};
 use libc::{c_int, off_t};
 
-use crate::base::{errno, real};
+use crate::base::{errno, log, real};
 use crate::files::blocks::{self, File};
 use crate::files::caller::{self, Section};
 use crate::files::interrupt::Call;
@@ -24,8 +24,7 @@ fn candidate(
 ) -> Option<(u32, *mut [u8; PAGE_SIZE])> {
     let [buffer] = transfer.buffers() else { return None };
     let (first, end) = iov::blocks(offset as u64, buffer.iov_len);
-    let is_candidate = file.region.control().admission.is_full()
-        && buffer.iov_len == PAGE_SIZE
+    let is_candidate = buffer.iov_len == PAGE_SIZE
         && (offset as usize).is_multiple_of(PAGE_SIZE)
         && (first + 1..=blocks::with_words(file)).contains(&end)
         && file.slot.is_evictable()
@@ -35,10 +34,14 @@ fn candidate(
 
 /// False if the page must be read from the file.
 pub(crate) fn read(file: &File, into: &impl Transfer, offset: off_t) -> Result<bool, c_int> {
-    let Some((block, page)) = candidate(file, into, offset, b"DataFileRead") else {
+    let admission = &file.region.control().admission;
+    let found = admission
+        .is_full()
+        .then(|| candidate(file, into, offset, b"DataFileRead"));
+    let Some((block, page)) = found.flatten() else {
         return Ok(false);
     };
-    let (admission, word) = (&file.region.control().admission, blocks::load(file, block));
+    let word = blocks::load(file, block);
     if !admission.bypasses(word) {
         return Ok(false);
     }
@@ -58,7 +61,7 @@ pub(crate) fn read(file: &File, into: &impl Transfer, offset: off_t) -> Result<b
         let page = unsafe { &mut *page };
         let began = now_us();
         let fetched = blocks::fetch(file, block, 1, Some((index, mailbox)), Some(Call::Read));
-        admission.fetch_waits.add(1, now_us() - began);
+        admission.fetch_waits.add(now_us() - began);
         mailbox.release(fetched.is_ok().then_some(&mut *page));
         fetched.and(Ok(&*page))
     });
@@ -72,16 +75,21 @@ pub(crate) fn read(file: &File, into: &impl Transfer, offset: off_t) -> Result<b
 
 /// False if the page must be written to the file.
 pub(crate) fn write(file: &File, from: &impl Transfer, offset: off_t) -> bool {
-    let Some((block, page)) =
-        candidate(file, from, offset, b"DataFileWrite").filter(|_| caller::is_postgres())
-    else {
+    let Some((block, page)) = candidate(file, from, offset, b"DataFileWrite") else {
         return false;
     };
+    let (admission, word) = (&file.region.control().admission, blocks::load(file, block));
+    admission.writes.fetch_add(1, Ordering::Relaxed);
+    if !admission.is_full()
+        || (word.state() == State::Present && !admission.sheds())
+        || !caller::is_postgres()
+    {
+        return false;
+    }
     // SAFETY: Postgres's buffer. Other processes may set hints in it, on which the result does not depend.
     let page = &unsafe { page.read() };
-    let admission = &file.region.control().admission;
-    match blocks::load(file, block) {
-        word if word.state() == State::Present => admission.sheds() && shed(file, block, word, page),
+    match word.state() {
+        State::Present => shed(file, block, word, page),
         _ => admission.skips(page, || match blocks::load(file, block) {
             // It was stored meanwhile, and this process does not hold it.
             word if word.state() == State::Present => word.next(State::Busy, 0),
@@ -112,10 +120,12 @@ fn shed(file: &File, block: u32, word: Word, page: &[u8; PAGE_SIZE]) -> bool {
     // SAFETY: no pointers.
     let punch = || match unsafe { real::fallocate()(file.fd, hole, off_t::from(block) * bytes, bytes) } {
         0 => Ok(()),
-        _ => Err(()),
+        _ => Err(errno::get()),
     };
     // After a failure, no reader trusts a page without its word, so the block can be absent either way.
-    let _ = control.holes.change(punch);
+    if let Err(error) = control.holes.change(punch) {
+        log::line(format_args!("cannot free an outdated page: errno {error}"));
+    }
     file.slot.touch();
     blocks::store(file, block, word.next(State::Busy, 0).next(State::Absent, 0));
     true

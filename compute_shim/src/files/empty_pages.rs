@@ -1,7 +1,9 @@
 //! Logs the empty pages that Postgres adds without WAL, so that a branch's relations are as large as its parent's.
 //!
-//! Those are the pages of visibility maps, and from Postgres 16 the pages by which it extends a table in bulk. It uses any other new page at once.
-//! The record follows the write, during which no other process can use the page, so it precedes every change of that page.
+//! Those are the pages of visibility maps, and from Postgres 16 the pages by which it extends a table in bulk. Any other extension ends with a page that is used at once.
+//!
+//! The record follows the write, during which no other process can use a table's page, so it precedes every change of that page.
+//! On 15 a vacuum can overtake the record of a map's page, which then only clears bits.
 
 use lakebed_shim_abi::map_page::{VISIBILITY_FORK, empty_page};
 use lakebed_shim_abi::{FileId, PAGE_SIZE};

@@ -43,11 +43,7 @@ pub(crate) fn read(region: Region, fd: c_int, into: &impl Transfer, offset: off_
     let began = now_us();
     let count = into.read_at(fd, offset);
     if needs_disk {
-        region
-            .control()
-            .admission
-            .disk_waits
-            .add(SAMPLE.into(), now_us() - began);
+        region.control().admission.disk_waits.add(now_us() - began);
     }
     count
 }

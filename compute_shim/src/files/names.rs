@@ -238,8 +238,10 @@ pub(crate) unsafe fn stat(place: Place<'_>, status: *mut libc::stat, flags: c_in
             remote(blocks).is_some_and(is_data_directory)
         });
         match stored.location(file) {
-            // The kernel would search the directory, and remember each name.
-            Location::Local if stored.is_missing(file) && is_here(0) => return errno::fail(libc::ENOENT),
+            // The kernel would search the directory, and remember each name. Only replay can create a fork of an unopened relation.
+            Location::Local if !replica::is_replica() && stored.is_missing(file) && is_here(0) => {
+                return errno::fail(libc::ENOENT);
+            }
             Location::Local => return plain(),
             Location::Remote(blocks) if is_here(blocks) => return 0,
             _ => {}

@@ -178,6 +178,26 @@ fn unlogged_rows_outlast_a_failed_start_and_eviction_and_do_not_disturb_stock_re
     assert_eq!(base.sql("select count(*), nextval('s') from u"), "0|2");
 }
 
+/// The first page of such an index has the LSN of its init fork, and keeps it when it changes.
+#[test]
+fn an_unlogged_index_that_a_crash_has_reset_is_saved_again() {
+    let tier = Tier::start(&Shape::lean());
+    let compute = tier.compute("main", "main");
+    compute.sql(&["create unlogged table u (k int primary key)"]);
+    compute.kill();
+    let by_index = "set enable_seqscan = off; select count(*) from u where k > 0";
+    for (statement, expected) in [
+        ("select", "0"),
+        ("insert into u values (1)", "1"),
+        ("select", "1"),
+    ] {
+        let compute = tier.compute("main", "main");
+        compute.sql(&[statement]);
+        assert_eq!(compute.sql(&[by_index]), expected);
+        compute.stop();
+    }
+}
+
 #[test]
 fn lock_files_that_a_power_cut_leaves_do_not_block_a_start() {
     let tier = Tier::start(&Shape {

@@ -52,6 +52,8 @@ pub struct Admission {
     candidates: AtomicU64,
     sheds: AtomicBool,
     settled_epoch: AtomicU32,
+    /// Writes of buffers to evictable files, stored or not.
+    pub writes: AtomicU64,
     /// A sample of Postgres's reads that the kernel's cache could not serve.
     pub disk_waits: Waits,
     /// Those of bypassing reads.
@@ -67,10 +69,10 @@ pub struct Waits {
 }
 
 impl Waits {
-    /// Counts a wait that stands for `weight` of them.
-    pub fn add(&self, weight: u64, microseconds: u64) {
-        self.microseconds.fetch_add(weight * microseconds, Relaxed);
-        self.count.fetch_add(weight, Relaxed);
+    /// Counts one.
+    pub fn add(&self, microseconds: u64) {
+        self.microseconds.fetch_add(microseconds, Relaxed);
+        self.count.fetch_add(1, Relaxed);
     }
 
     /// The count, and the microseconds.
@@ -164,9 +166,9 @@ impl Admission {
         }
     }
 
-    /// Whether the tier has this page but for its hints, as far as its LSN can tell.
-    pub fn is_settled(&self, page: &Page) -> bool {
-        lsn_covers_changes(page) && lsn(page) <= self.settled.load(SeqCst)
+    /// Whether this is a table's page whose WAL the tier has. An unlogged index can have a page with an LSN that never advances.
+    pub fn is_settled_heap(&self, page: &Page) -> bool {
+        usize::from(half(page, 16)) == PAGE_SIZE && (2..=self.settled.load(SeqCst)).contains(&lsn(page))
     }
 
     /// Whether Postgres's write of a buffer can be skipped, which is then counted. The file must be evictable.

@@ -360,7 +360,7 @@ impl Evictor {
         let totals = Totals {
             disk: admission.disk_waits.totals(),
             fetches: admission.fetch_waits.totals(),
-            writes: self.region.slot_table().progress() + admission.skipped(),
+            writes: admission.writes.load(Ordering::Relaxed),
         };
         let sheds = disk.observe(Instant::now(), totals) || std::env::var_os(SHED_VARIABLE).is_some();
         admission.set_shedding(sheds);

@@ -3,7 +3,7 @@
 //! Redo resets `t_cid` and `HEAP_COMBOCID`, by which a transaction tells its earlier changes from its later ones. Every eviction
 //! of a heap page that changed after the *settled* LSN therefore saves a [`Note`], and every fetch applies it.
 //!
-//! A block becomes absent only by an eviction, which replaces its note, so writes, truncations and drops need not discard notes.
+//! A block becomes absent only by an eviction, which replaces its note, or once its page is settled, so writes, truncations and drops need not discard notes.
 //! The page's LSN decides, not its epoch: a fetched page has none, and keeps none if Postgres overwrites it with the same LSN.
 //! Notes are not durable, because a crash ends all transactions.
 

@@ -40,13 +40,16 @@ enum Mode {
 pub(super) struct SlowDisk {
     mode: Mode,
     hold: Duration,
-    /// At the last decision. Fetches accumulate until they give a mean.
+    /// Whether the last mean of the disk was slow. One stall must not start shedding.
+    was_slow: bool,
+    /// At the last decision. Waits accumulate until they give a mean.
     before: (Instant, Totals),
 }
 
-fn mean(now: (u64, u64), before: (u64, u64)) -> Option<u64> {
-    let count = now.0.wrapping_sub(before.0);
-    (count >= ENOUGH).then(|| now.1.wrapping_sub(before.1) / count)
+/// Of the waits since `before`, which then advances.
+fn take_mean(now: (u64, u64), before: &mut (u64, u64)) -> Option<u64> {
+    let count = Some(now.0.wrapping_sub(before.0)).filter(|count| *count >= ENOUGH)?;
+    Some(now.1.wrapping_sub(std::mem::replace(before, now).1) / count)
 }
 
 impl SlowDisk {
@@ -54,6 +57,7 @@ impl SlowDisk {
         SlowDisk {
             mode: Mode::Storing { earliest: now },
             hold: Duration::ZERO,
+            was_slow: false,
             before: (now, Totals::default()),
         }
     }
@@ -67,12 +71,20 @@ impl SlowDisk {
     }
 
     fn decide(&mut self, now: Instant, totals: Totals) {
-        let (since, before) = std::mem::replace(&mut self.before, (now, totals));
-        let is_written = totals.writes.wrapping_sub(before.writes) / (now - since).as_secs() >= ENOUGH;
+        let (since, before) = &mut self.before;
+        let (disk, fetch_us) = (
+            take_mean(totals.disk, &mut before.disk),
+            take_mean(totals.fetches, &mut before.fetches),
+        );
+        let is_written = totals.writes.wrapping_sub(before.writes) / (now - *since).as_secs() >= ENOUGH;
+        (*since, before.writes) = (now, totals.writes);
+        let was_slow = self.was_slow;
+        self.was_slow = disk.map_or(was_slow, |disk_us| disk_us >= SLOW_US);
         match &mut self.mode {
             Mode::Storing { earliest } => {
-                let slow = mean(totals.disk, before.disk).filter(|disk_us| *disk_us >= SLOW_US);
-                if let Some(disk_us) = slow.filter(|_| is_written && now >= *earliest) {
+                if let Some(disk_us) =
+                    disk.filter(|_| was_slow && self.was_slow && is_written && now >= *earliest)
+                {
                     self.hold = match now < *earliest + self.hold {
                         true => LONGEST_HOLD.min(self.hold * 2),
                         false => SHORTEST_HOLD,
@@ -90,15 +102,11 @@ impl SlowDisk {
                 disk_us,
                 written,
             } => {
-                let fetch_us = mean(totals.fetches, before.fetches);
-                if fetch_us.is_none() {
-                    self.before.1.fetches = before.fetches;
-                }
                 if is_written {
                     *written = now;
                 }
                 // The queue may have grown since the start.
-                *disk_us = mean(totals.disk, before.disk).unwrap_or(0).max(*disk_us);
+                *disk_us = disk.unwrap_or(0).max(*disk_us);
                 if fetch_us > Some(*disk_us) {
                     self.mode = Mode::Storing {
                         earliest: now + self.hold,
@@ -142,27 +150,40 @@ mod tests {
         let found = changes(|_, sheds| [if sheds { 500 } else { 6000 }, 1500, 3000]);
         assert_eq!(
             found,
-            [2, 62, 64, 184, 186, 426, 428, 908, 910, 1870, 1872, 2832, 2834]
+            [4, 64, 68, 188, 192, 432, 436, 916, 920, 1880, 1884, 2844, 2848]
         );
     }
 
     #[test]
-    fn a_stall_costs_one_short_hold_however_often_it_recurs() {
-        let found = changes(|time, _| [if time % 1000 == 100 { 50_000 } else { 200 }, 1500, 3000]);
-        assert_eq!(found, [100, 160, 1100, 1160, 2100, 2160, 3100, 3160]);
+    fn a_short_stall_is_ignored_and_a_long_one_costs_the_shortest_hold() {
+        let stalls = |seconds: u64| {
+            changes(|time, _| {
+                [
+                    if (101..=100 + seconds).contains(&(time % 2000)) {
+                        50_000
+                    } else {
+                        200
+                    },
+                    1500,
+                    3000,
+                ]
+            })
+        };
+        assert_eq!(stalls(2), [0; 0]);
+        assert_eq!(stalls(4), [104, 164, 2104, 2164]);
     }
 
     #[test]
     fn slower_pageservers_end_it_and_are_tried_ever_more_rarely() {
         let found = changes(|_, _| [6000, 30_000, 3000]);
-        assert_eq!(found[..8], [2, 8, 68, 74, 194, 200, 440, 446]);
+        assert_eq!(found[..8], [4, 10, 70, 76, 196, 202, 442, 448]);
     }
 
     #[test]
     fn it_ends_with_the_writes() {
         assert_eq!(
             changes(|time, _| [6000, 1500, if time <= 10 { 3000 } else { 0 }]),
-            [2, 30]
+            [4, 30]
         );
     }
 }
