@@ -55,11 +55,16 @@ class Zones:
         relay.start()
         stack.callback(relay.join)
         stack.callback(relay.kill)
-        os.close(device)
+        # If the relay dies, the device must stay and drop the packets. Otherwise they would pass without a delay.
+        stack.callback(os.close, device)
 
     def apply(self, system: System) -> None:
         for port in system.remote_ports:
             run("ip", *f"rule add pref 1 iif lo ipproto tcp dport {port} lookup {TABLE}".split())
+
+    def forget(self, system: System) -> None:
+        for port in system.remote_ports:
+            run("ip", *f"rule del pref 1 iif lo ipproto tcp dport {port} lookup {TABLE}".split())
 
 
 class Cloud(Zones):

@@ -22,7 +22,6 @@ DATA_TO_MEMORY = 8
 # The size of each row's data for a unit of scale.
 MIB_BY_ROW = {"tpcb-16": 14.95, "tpcb-64": 14.95, "order-entry": 38.5}
 CACHES = {"local": "cache on a local disk", "volume": "cache on the volume"}
-TIER_HOSTS = {"computes": "primary", **{name: name for name in ("safekeeper-1", "safekeeper-2", "safekeeper-3", "pageserver-1", "pageserver-2")}}
 STOCK_HOSTS = {"standbys": "primary", "standby1": "standby-1", "standby2": "standby-2"}
 
 
@@ -30,6 +29,9 @@ STOCK_HOSTS = {"standbys": "primary", "standby1": "standby-1", "standby2": "stan
 class Result:
     row: str
     system: str
+    # A key of CACHES; empty for stock Postgres.
+    cache: str
+    seconds: int
     data_to_memory: float
     per_second: float
     worst_second: int
@@ -56,6 +58,7 @@ class Trial:
     system: System
     volumes: Volumes
     workloads: Workloads
+    cache: str
     data_to_memory: float
 
     def measure(self, row: str, seconds: int) -> Result:
@@ -74,7 +77,8 @@ class Trial:
         times, by_second = sorted(milliseconds for milliseconds, _ in ended), Counter(second for _, second in ended)
         worst = min((by_second[second] for second in range(min(by_second) + 1, min(by_second) + seconds)), default=len(ended))
         return Result(
-            row, self.system.name, self.data_to_memory, work.per_second, worst, times[len(times) // 2], times[len(times) * 99 // 100],
+            row, self.system.name, self.cache, seconds, self.data_to_memory, work.per_second, worst,
+            times[len(times) // 2], times[len(times) * 99 // 100],
             {role: cost / work.units for (role, measure), cost in sorted(costs.items()) if measure == TIME},
             {host: [(end - start) / elapsed for start, end in zip(before[host], after[host])] for host in after},
         )
@@ -100,7 +104,8 @@ class Site:
             with ExitStack() as first_start:
                 Servers(first_start, home, options.pg_bin, options.set).lakebed(name, build[0], options.up_option, home / "tier")
                 Tier(build[0], home / "tier").command("endpoint", "update", "main", f"--size={len(self.cores[0])}x{options.memory}MiB")
-        for directory, host in (TIER_HOSTS if build else STOCK_HOSTS).items():
+        storage = {path.name: path.name for role in ("safekeeper", "pageserver") for path in sorted(home.glob(f"tier/{role}-*"))}
+        for directory, host in ({"computes": "primary", **storage} if build else STOCK_HOSTS).items():
             volumes.mount(host, (home / "tier" if build else home) / directory)
         if build:
             system = Servers(stack, home, options.pg_bin, options.set).lakebed(name, build[0], options.up_option, home / "tier")
@@ -112,10 +117,13 @@ class Site:
         size = int(workloads.sql("select pg_database_size('postgres')"))
         os.sync()
         (memory / "memory.limit_in_bytes").write_text(f"{options.memory}M")
+        volumes.by_host["primary"].limit_dirty_pages(options.memory << 20)
         settle(options.settle_seconds)
         self.zones.apply(system)
-        volumes.limit(options.volume_share, {"primary"} if build and build[1] == "local" else set())
-        return Trial(system, volumes, workloads, size / (options.memory << 20))
+        stack.callback(self.zones.forget, system)
+        cache = build[1] if build else ""
+        volumes.limit(options.volume_share, {"primary"} if cache == "local" else set())
+        return Trial(system, volumes, workloads, cache, size / (options.memory << 20))
 
     def confine(self, system: System, memory: Path) -> None:
         system.pin(*self.cores)

@@ -1,4 +1,4 @@
-"""A block device for each host, limited like a cloud's volume. Needs root and cgroup v1."""
+"""A block device for each host, limited like a cloud's volume. Needs root, Linux 6.2 and cgroup v1."""
 
 import ctypes
 import fcntl
@@ -6,6 +6,7 @@ import os
 import sys
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -69,6 +70,11 @@ class Volume:
         own = sum(int(line.split()[2]) for line in lines if line.startswith(f"{self.number()} Write "))
         return [read, own, written - own]
 
+    def limit_dirty_pages(self, memory_bytes: int) -> None:
+        """As on a host with that memory. Under cgroup v1, the kernel's thresholds are those of the whole machine."""
+        for name, value in {"max_bytes": memory_bytes // 5, "min_bytes": memory_bytes // 5, "strict_limit": 1}.items():
+            (self.device / "bdi" / name).write_text(str(value))
+
     def limit(self, share: float) -> None:
         self.budgets = {unit: Budget(rate * share, self.counted(unit)) for unit, rate in {"iops": DISK_OPERATIONS, "bps": DISK_BYTES}.items()}
 
@@ -103,7 +109,9 @@ class Volumes:
         number = fcntl.ioctl(control, LOOP_CTL_ADD, -1)
         self.stack.callback(fcntl.ioctl, control, LOOP_CTL_REMOVE, number)
         run("losetup", "--direct-io=on", f"/dev/loop{number}", image)
-        self.stack.callback(run, "losetup", "--detach", f"/dev/loop{number}")
+        # While it is open or mounted, detaching only marks it to be freed afterwards, which also happens if this process is killed.
+        self.stack.enter_context(Path(f"/dev/loop{number}").open("rb"))
+        run("losetup", "--detach", f"/dev/loop{number}")
         image.unlink()
         device = Path(f"/sys/block/loop{number}")
         # A cloud's volume has no cache to flush, and the kernel's usual read-ahead.
@@ -136,7 +144,5 @@ class Volumes:
 
         for volume in volumes:
             volume.limit(share)
-        thread = threading.Thread(target=adjust)
-        thread.start()
-        self.stack.callback(thread.join)
+        self.stack.callback(self.stack.enter_context(ThreadPoolExecutor(1)).submit(adjust).result)
         self.stack.callback(ended.set)
