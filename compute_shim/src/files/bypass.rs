@@ -1,6 +1,6 @@
 //! Reads and writes of shared buffers that stay out of a full cache. See [`lakebed_shim_abi::admission`].
 
-use core::sync::atomic::{Ordering, fence};
+use core::sync::atomic::{AtomicBool, Ordering, fence};
 
 use lakebed_shim_abi::PAGE_SIZE;
 use lakebed_shim_abi::slots::Pin;
@@ -123,10 +123,14 @@ fn shed(file: &File, block: u32, word: Word, page: &[u8; PAGE_SIZE]) -> bool {
         _ => Err(errno::get()),
     };
     // After a failure, no reader trusts a page without its word, so the block can be absent either way.
-    if let Err(error) = control.holes.change(punch) {
-        log::line(format_args!("cannot free an outdated page: errno {error}"));
-    }
+    let punched = control.holes.change(punch);
     file.slot.touch();
     blocks::store(file, block, word.next(State::Busy, 0).next(State::Absent, 0));
+    static HAS_FAILED: AtomicBool = AtomicBool::new(false);
+    if let Err(error) = punched
+        && !HAS_FAILED.swap(true, Ordering::Relaxed)
+    {
+        log::line(format_args!("cannot free an outdated page: errno {error}"));
+    }
     true
 }

@@ -10,11 +10,13 @@ use std::time::{Duration, Instant};
 const WINDOW: Duration = Duration::from_secs(2);
 /// The mean wait of a disk with a queue. Even an idle network volume is faster.
 const SLOW_US: u64 = 2000;
+/// In a row. One stall can fall into two.
+const SLOW_MEANS: u32 = 3;
 /// Fewer waits than this give no mean, and fewer writes in a second are not worth sparing.
 const ENOUGH: u64 = 50;
 const SHORTEST_HOLD: Duration = Duration::from_secs(60);
 const LONGEST_HOLD: Duration = Duration::from_secs(16 * 60);
-/// Shedding outlasts a pause of the writes that is shorter than this.
+/// A pause of the writes, or between two means, that is this long ends a slow period.
 const QUIET: Duration = Duration::from_secs(20);
 
 /// Counters that only rise. A pair has a number of waits, and their microseconds.
@@ -40,8 +42,8 @@ enum Mode {
 pub(super) struct SlowDisk {
     mode: Mode,
     hold: Duration,
-    /// Whether the last mean of the disk was slow. One stall must not start shedding.
-    was_slow: bool,
+    /// How many of the disk's last means were slow, and the time of the latest.
+    slow: (u32, Instant),
     /// At the last decision. Waits accumulate until they give a mean.
     before: (Instant, Totals),
 }
@@ -57,7 +59,7 @@ impl SlowDisk {
         SlowDisk {
             mode: Mode::Storing { earliest: now },
             hold: Duration::ZERO,
-            was_slow: false,
+            slow: (0, now),
             before: (now, Totals::default()),
         }
     }
@@ -78,12 +80,14 @@ impl SlowDisk {
         );
         let is_written = totals.writes.wrapping_sub(before.writes) / (now - *since).as_secs() >= ENOUGH;
         (*since, before.writes) = (now, totals.writes);
-        let was_slow = self.was_slow;
-        self.was_slow = disk.map_or(was_slow, |disk_us| disk_us >= SLOW_US);
+        if let Some(disk_us) = disk {
+            let earlier = if now - self.slow.1 < QUIET { self.slow.0 } else { 0 };
+            self.slow = (if disk_us >= SLOW_US { earlier + 1 } else { 0 }, now);
+        }
         match &mut self.mode {
             Mode::Storing { earliest } => {
                 if let Some(disk_us) =
-                    disk.filter(|_| was_slow && self.was_slow && is_written && now >= *earliest)
+                    disk.filter(|_| self.slow.0 >= SLOW_MEANS && is_written && now >= *earliest)
                 {
                     self.hold = match now < *earliest + self.hold {
                         true => LONGEST_HOLD.min(self.hold * 2),
@@ -150,7 +154,7 @@ mod tests {
         let found = changes(|_, sheds| [if sheds { 500 } else { 6000 }, 1500, 3000]);
         assert_eq!(
             found,
-            [4, 64, 68, 188, 192, 432, 436, 916, 920, 1880, 1884, 2844, 2848]
+            [6, 66, 72, 192, 198, 438, 444, 924, 930, 1890, 1896, 2856, 2862]
         );
     }
 
@@ -169,21 +173,21 @@ mod tests {
                 ]
             })
         };
-        assert_eq!(stalls(2), [0; 0]);
-        assert_eq!(stalls(4), [104, 164, 2104, 2164]);
+        assert_eq!(stalls(3), [0; 0]);
+        assert_eq!(stalls(6), [106, 166, 2106, 2166]);
     }
 
     #[test]
     fn slower_pageservers_end_it_and_are_tried_ever_more_rarely() {
         let found = changes(|_, _| [6000, 30_000, 3000]);
-        assert_eq!(found[..8], [4, 10, 70, 76, 196, 202, 442, 448]);
+        assert_eq!(found[..8], [6, 12, 72, 78, 198, 204, 444, 450]);
     }
 
     #[test]
     fn it_ends_with_the_writes() {
         assert_eq!(
             changes(|time, _| [6000, 1500, if time <= 10 { 3000 } else { 0 }]),
-            [4, 30]
+            [6, 30]
         );
     }
 }
