@@ -12,7 +12,9 @@ const FEEDBACK: &[&str] = &[
     "--set=max_standby_streaming_delay=0",
     "--set=wal_receiver_status_interval=1s",
 ];
-const TABLE: &str = "create table t with (vacuum_truncate = off) as select generate_series(1, 1000) i";
+/// Not `CREATE TABLE AS`, whose empty pages no vacuum marks all-visible.
+const TABLE: &str =
+    "create table t (i int) with (vacuum_truncate = off); insert into t select generate_series(1, 1000)";
 const COUNT: &str = "select count(*) from t";
 const BEGIN: &str = "begin isolation level repeatable read; select";
 
