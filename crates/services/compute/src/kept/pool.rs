@@ -266,16 +266,42 @@ impl Pool {
         }
     }
 
-    /// Deletes files until `wanted` bytes are freed or none is left, and returns their size.
+    /// Frees `wanted` bytes, or all that are left, and returns their size. A file that has more keeps its first pages.
     pub(crate) fn evict(&self, wanted: u64) -> u64 {
         let mut freed = 0;
-        while freed < wanted
-            && let Some(entry) = self.take_any()
-        {
-            self.delete(&entry);
-            freed += entry.bytes();
+        while freed < wanted {
+            // An entry that was away while Postgres opened its path would come back with old pages.
+            let mut entries = self.entries();
+            let Some((path, entry)) = entries.pop_last() else {
+                break;
+            };
+            let keep = entry.bytes().saturating_sub(wanted - freed) / offset(1);
+            let rest = (keep > 0).then(|| self.shorten(&entry, keep).ok()).flatten();
+            let bytes = entry.bytes() - rest.as_ref().map_or(0, Entry::bytes);
+            self.bytes.fetch_sub(bytes, Relaxed);
+            freed += bytes;
+            match rest {
+                Some(rest) => drop(entries.insert(path, rest)),
+                None => {
+                    drop(entries);
+                    self.delete(&entry);
+                }
+            }
         }
         freed
+    }
+
+    /// Turns all but the first `keep` pages into holes. After an error, the file must not be used.
+    fn shorten(&self, entry: &Entry, keep: u64) -> anyhow::Result<Entry> {
+        let (file, mut map) = self.check(entry, entry.blocks)?;
+        let first = (0..entry.blocks)
+            .filter(|block| map.has(*block))
+            .nth(keep as usize);
+        let holes = first.context("it has fewer pages than its record says")?..entry.blocks;
+        punch(&file, holes.clone())?;
+        map.clear_all(holes);
+        file.write_all_at(&map.0, offset(entry.blocks))?;
+        Ok(describe(&file, entry.path.clone(), entry.blocks, &map)?)
     }
 
     /// Begins the set of this compute's stop. The calling thread has the rights of Postgres's user.
@@ -403,7 +429,7 @@ mod tests {
     /// Keeps the file `1`, whose second of three blocks is a hole. Returns where it is now.
     fn stopped() -> (tempfile::TempDir, PathBuf) {
         let home = tempfile::tempdir().unwrap();
-        fs::write(home.path().join("1"), [0; 3 * PAGE_SIZE]).unwrap();
+        fs::write(home.path().join("1"), [7; 3 * PAGE_SIZE]).unwrap();
         let (pool, mut map) = (claim(home.path()), BlockMap::full(3));
         map.clear(1);
         let set = pool.next_set().unwrap();
@@ -430,6 +456,22 @@ mod tests {
             (offset(2), true, false)
         );
         assert_eq!((pool.take("1"), pool.bytes()), (None, 0));
+    }
+
+    #[test]
+    fn a_file_loses_only_the_pages_that_must_go() {
+        let (home, _) = stopped();
+        let pool = claim(home.path());
+        assert_eq!((pool.evict(1), pool.bytes()), (offset(1), offset(1)));
+        let entry = pool.take("1").unwrap();
+        let (_, map) = pool.prepare(&entry, 3).unwrap();
+        assert_eq!([0, 1, 2].map(|block| map.has(block)), [true, false, false]);
+        let bytes = fs::read(home.path().join(CLAIMED).join(name(&entry))).unwrap();
+        assert!(bytes[0] == 7 && bytes[2 * PAGE_SIZE..] == [0; PAGE_SIZE]);
+
+        let (home, _) = stopped();
+        assert_eq!(claim(home.path()).evict(offset(1) + 1), offset(2));
+        assert_eq!(fs::read_dir(home.path().join(CLAIMED)).unwrap().count(), 0);
     }
 
     #[test]
