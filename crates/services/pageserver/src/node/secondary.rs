@@ -185,6 +185,13 @@ impl Secondaries {
     }
 
     pub async fn follow_owners(&self, interval: Duration, metrics: &Metrics) {
+        tokio::join!(
+            self.warm_all(interval, metrics),
+            self.remove_unwanted_files(GRACE_ROUNDS * interval)
+        );
+    }
+
+    async fn warm_all(&self, interval: Duration, metrics: &Metrics) {
         let mut changes = self.wanted.subscribe();
         let mut polls: HashMap<ShardKey, Poll> = HashMap::new();
         let (mut epochs, mut epochs_are_due) = (Vec::new(), true);
@@ -206,15 +213,12 @@ impl Secondaries {
                             Err(error) => tracing::warn!(%error, "could not list the epochs for secondaries"),
                         }
                     }
-                    if round == GRACE_ROUNDS {
-                        self.remove_unwanted_files().await;
-                    }
                     for key in wanted.iter().filter(|_| !epochs.is_empty()) {
                         self.warm(*key, &epochs, polls.entry(*key).or_default()).await;
                     }
                     let bytes = self.status().into_iter().map(|shard| shard.local_bytes);
                     metrics.secondary_bytes.set(bytes.sum::<u64>() as i64);
-                    if wanted.is_empty() && round >= GRACE_ROUNDS {
+                    if wanted.is_empty() {
                         return;
                     }
                     tokio::time::sleep(interval).await;
@@ -401,18 +405,29 @@ impl Secondaries {
         }
     }
 
-    /// Deletes the files of shards that are neither held nor secondaries, including those from before a restart.
-    async fn remove_unwanted_files(&self) {
-        let local = names_in(&self.storage.shards_directory());
-        let mut keys: HashSet<ShardKey> = local.iter().filter_map(|name| parse_key(name)).collect();
-        keys.extend(self.copies().keys());
+    /// Deletes the files of shards that have been neither held nor secondaries for `grace`, including those from before a restart.
+    async fn remove_unwanted_files(&self, grace: Duration) {
+        let (mut changes, mut due) = (self.wanted.subscribe(), HashMap::new());
         let unwanted = |key| self.table.held_at(key).is_none() && !self.contains(key);
-        for key in keys {
-            if unwanted(key) {
-                let _turn = self.table.turn(key).await;
-                if unwanted(key) {
-                    self.remove_files(key).await;
+        let _ = changes.wait_for(Option::is_some).await;
+        loop {
+            let (local, now) = (names_in(&self.storage.shards_directory()), Instant::now());
+            let mut keys: HashSet<ShardKey> = local.iter().filter_map(|name| parse_key(name)).collect();
+            keys.extend(self.copies().keys());
+            keys.retain(|key| unwanted(*key));
+            due.retain(|key, _| keys.contains(key));
+            for key in keys {
+                if *due.entry(key).or_insert(now + grace) <= now {
+                    due.remove(&key);
+                    let _turn = self.table.turn(key).await;
+                    if unwanted(key) {
+                        self.remove_files(key).await;
+                    }
                 }
+            }
+            match due.values().min().copied() {
+                Some(next) => drop(tokio::time::timeout_at(next, changes.changed()).await),
+                None => drop(changes.changed().await),
             }
         }
     }

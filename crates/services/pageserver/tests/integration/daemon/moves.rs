@@ -163,8 +163,12 @@ async fn a_secondary_serves_hot_pages_without_a_download() {
     second.set_secondaries(HashSet::from([key]));
     second.release_shard(key, Generation(3)).await.unwrap();
     assert!(has_files(&second));
-    second.set_secondaries(HashSet::new());
-    wait_until("the copies to be deleted", || !has_files(&second));
+    // Other tenants come and go meanwhile.
+    wait_until("the copies to be deleted", || {
+        let other = lakebed_types::TenantId(rand::random());
+        second.set_secondaries(HashSet::from([(other, shard())]));
+        !has_files(&second)
+    });
     second.stop().await;
 
     let full = secondary(&directory, &family.store, Some(1));
