@@ -18,7 +18,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use anyhow::Context;
 use lakebed_blobstore::{BlobStore, Limits, file_address};
 use lakebed_control_client::controller::connect_any;
-use lakebed_control_client::{backups, operations};
+use lakebed_control_client::{backups, listing, operations};
 use lakebed_controller::http::Follower;
 use lakebed_placement::State;
 use lakebed_proto::reason::{self, LabelledStatus, Reason};
@@ -67,11 +67,15 @@ pub async fn run(args: DoctorArgs, as_json: bool) -> anyhow::Result<()> {
         platforms: Ok(Default::default()),
         limits: Ok(Vec::new()),
         followers: Ok(Vec::new()),
+        without_secondaries: Ok(Vec::new()),
     };
     if let Ok(status) = &facts.status
         && status.inventory.is_some()
     {
         facts.followers = list_followers(&controllers)
+            .await
+            .map_err(|error| format!("{error:#}"));
+        facts.without_secondaries = list_without_secondaries(&controllers)
             .await
             .map_err(|error| format!("{error:#}"));
         facts.limits = list_limits(&controllers)
@@ -167,6 +171,14 @@ async fn list_followers(controllers: &[String]) -> anyhow::Result<Vec<Follower>>
     let channel = lakebed_transport::connect_lazy(&connect_any(controllers).await?.0)?;
     let listed = tokio::time::timeout(REQUEST_TIMEOUT, follow::list(channel, String::new())).await;
     listed.context("the controller does not respond")?
+}
+
+async fn list_without_secondaries(controllers: &[String]) -> anyhow::Result<Vec<String>> {
+    let mut client = connect_any(controllers).await?.1;
+    let listed = tokio::time::timeout(REQUEST_TIMEOUT, listing::tenants(&mut client, false)).await;
+    let mut tenants = listed.context("the controller does not respond")?.map_err(told)?;
+    tenants.retain(|tenant| tenant.state() == v1::TenantState::Active && !tenant.secondaries);
+    Ok(tenants.into_iter().map(|tenant| tenant.name).collect())
 }
 
 /// Empty if the controllers are of an earlier release.

@@ -111,9 +111,9 @@ fn catalogue(cluster: &Deployment) -> Vec<Value> {
         all.extend(cluster.json(&["branch", "list", "--deleted", &connect]));
     }
     for item in &mut all {
-        item.as_object_mut()
-            .unwrap()
-            .retain(|key, _| !["pageservers", "attached", "logical_bytes"].contains(&key.as_str()));
+        item.as_object_mut().unwrap().retain(|key, _| {
+            !["pageservers", "secondaries", "attached", "logical_bytes"].contains(&key.as_str())
+        });
     }
     all
 }

@@ -31,7 +31,6 @@ fn owners(status: &Value) -> Vec<u64> {
 fn a_dead_pageservers_shard_moves_to_its_secondary_and_no_query_fails() {
     let mut cluster = Deployment::start(Settings::default(), &["s1", "s2", "s3", "p101", "p102", "p103"]);
     cluster.create_tenant("acme", 2);
-    cluster.run(&["tenant", "set", "acme", "--secondaries=on"]);
     let compute = cluster.compute("acme/main");
     compute.sql(&[FILL]);
     compute.stop();

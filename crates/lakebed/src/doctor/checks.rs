@@ -30,6 +30,8 @@ pub struct Facts {
     /// `None` if this host does not read the store.
     pub layers: Option<LayerSearch>,
     pub followers: Result<Vec<Follower>, String>,
+    /// The names of such tenants.
+    pub without_secondaries: Result<Vec<String>, String>,
     pub limits: Result<Vec<lakebed_proto::v1::LimitsOfTenant>, String>,
     pub platforms: Result<PlatformList, String>,
     pub operations: Result<Vec<OperationInfo>, String>,
@@ -151,7 +153,10 @@ fn judge(topic: Topic, facts: &Facts, out: &mut Findings) -> Clean {
             versions(inventory, &facts.own_version, out)
         }
         Topic::Certificates => hosts::certificates(inventory, out),
-        Topic::Zones => zones::check(inventory, out),
+        Topic::Zones => {
+            zones::secondaries(inventory, &facts.without_secondaries, out);
+            zones::check(inventory, out)
+        }
         Topic::Backups => storage::backups(inventory, out),
         Topic::Followers => followers(facts, out),
         Topic::Lake => lake(status, &facts.lake_advice, out),

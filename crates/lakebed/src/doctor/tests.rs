@@ -83,6 +83,7 @@ fn healthy() -> Facts {
         probe: None,
         layers: None,
         lake_advice: Vec::new(),
+        without_secondaries: Ok(Vec::new()),
         refused_hosts: Vec::new(),
     }
 }
@@ -164,6 +165,7 @@ const FAULTS: &[(Topic, Status, &str, Fault)] = &[
     (Zones, Warning, "zone a would stop commits on branch acme/main and 3 more", |f| f.process("safekeeper-2").zone = "a".to_owned()),
     (Zones, Warning, "host host-1 would leave the cluster without a majority", |f| f.vitals("controller-2").host = "host-1".to_owned()),
     (Zones, Warning, "without any pageserver", |f| f.each(|process, _| if process.role == "pageserver" { process.zone = "b".to_owned() })),
+    (Zones, Warning, "tenant acme would wait for object storage", |f| f.without_secondaries = Ok(vec!["acme".to_owned()])),
     (Zones, Warning, "no zone is set on agent-2", |f| f.process("agent-2").zone.clear()),
     (Zones, Warning, "all nodes run on the host one", |f| f.each(|_, vitals| vitals.host = "one".to_owned())),
     (Backups, Failed, "last current 10 minutes ago", |f| f.inventory().backup_age_ms = Some(600_000)),

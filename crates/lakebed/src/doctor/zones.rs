@@ -69,6 +69,33 @@ pub fn check(inventory: &Inventory, out: &mut Findings) -> Clean {
     )
 }
 
+/// Advises secondaries where they could be in another zone.
+pub fn secondaries(inventory: &Inventory, lacking: &Result<Vec<String>, String>, out: &mut Findings) {
+    let zones = domains(inventory, |process| {
+        (process.role == "pageserver").then_some(&process.zone)
+    });
+    match lacking {
+        _ if zones.values().collect::<BTreeSet<_>>().len() < 2 => {}
+        Ok(names) if names.is_empty() => {}
+        Ok(names) => {
+            let names = Vec::from_iter(names.iter().map(String::as_str));
+            out.add(
+                Warning,
+                format!(
+                    "after the loss of a zone, reads of tenant {} would wait for object storage",
+                    some_of(&names)
+                ),
+                "run `lakebed tenant set TENANT --secondaries on`",
+            );
+        }
+        Err(error) => out.add(
+            Unknown,
+            format!("cannot list the tenants: {error}"),
+            "run this command again",
+        ),
+    }
+}
+
 fn domains<'a>(inventory: &'a Inventory, of: impl Fn(&'a ProcessInfo) -> Option<&'a String>) -> Domains<'a> {
     let all = inventory
         .processes

@@ -232,6 +232,7 @@ pub async fn create(
     log.propose_table(TableChange::Follower(change)).await?;
     controller.keys.changed();
     controller.follower_news.notify_one();
+    tenants::cache_in_two_zones(log, &tenant.name).await?;
     controller.backed_up().await;
     respond(controller, id, findings)
 }

@@ -1,11 +1,14 @@
 //! Creating a tenant, the end of its import, and what is set for it.
 
+use std::collections::BTreeSet;
+
 use lakebed_control_client::tenant::{merge_images, merge_retention};
 use lakebed_controller_core::tenants::{check_equal, reads_updates, shard_count};
 use lakebed_placement::encryption::EncryptionChange;
 use lakebed_placement::entry::{LogEntry, TENANT_UPDATE_FORMAT, TenantUpdate};
 use lakebed_placement::followers::Stage;
 use lakebed_placement::records::BranchRef;
+use lakebed_placement::state::NodeRole;
 use lakebed_placement::{
     Change, Command, Rejection, Retention, State, Tenant, TenantState, TimelineState, choose,
 };
@@ -93,6 +96,25 @@ pub async fn creation(
     )))
 }
 
+/// Gives a tenant that is being created secondaries, if pageservers are in several zones.
+pub async fn cache_in_two_zones(log: Log<'_>, name: &str) -> Result<()> {
+    let tenant = {
+        let state = log.state();
+        let open = state
+            .nodes
+            .values()
+            .filter(|node| node.role == NodeRole::Pageserver && !node.draining);
+        let zones = BTreeSet::from_iter(open.map(|node| &node.zone).filter(|zone| !zone.is_empty()));
+        let tenant = state.find_tenant(name).filter(|_| zones.len() > 1);
+        tenant.and_then(|(id, tenant)| (tenant.state == TenantState::Importing).then_some(id))
+    };
+    if let Some(tenant) = tenant {
+        log.propose(Change::SetSecondaries { tenant, wanted: true })
+            .await?;
+    }
+    Ok(())
+}
+
 /// `wrap` makes the creation part of another command.
 pub async fn create_tenant_as(
     controller: &Controller,
@@ -112,6 +134,9 @@ pub async fn create_tenant_as(
     }
     if !request.encryption_key.is_empty() {
         controller.keys.changed();
+    }
+    if !existed {
+        cache_in_two_zones(Log::of(controller), name.as_str()).await?;
     }
     let what = format!("tenant '{name}'");
     let wait = controller.wait_until(&what, |state, observed| {
