@@ -209,7 +209,13 @@ fn fail_over_and_back(postgres: Installation, first_user: u32) {
     run(&cluster, "work", &schema);
     let recorder = Recorder::start(&url(&cluster, "work"), 1, 0);
     change(&cluster);
+    cluster.sql(MAIN, "alter system set shared_preload_libraries = absent");
     cluster.update(MAIN, &["--standby", "on"]);
+    wait_until("the check of the standby's host", || {
+        let standby = &cluster.show(MAIN)["standby_status"];
+        standby["state"] == "failed" && standby["message"].to_string().contains("is not installed")
+    });
+    cluster.sql(MAIN, "alter system reset shared_preload_libraries");
     let second = wait_until_warm(&cluster);
     let first = cluster.show(MAIN)["agent"].as_str().unwrap().to_owned();
     let warmer = warmer(&cluster, &second);

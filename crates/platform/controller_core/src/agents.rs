@@ -22,6 +22,9 @@ const CLAIM_TIME: Duration = Duration::from_secs(3);
 const RESTART_TIME: Duration = Duration::from_secs(300);
 /// How long an agent is avoided for an endpoint that its host could not start.
 const FAILURE_MEMORY: Duration = Duration::from_secs(600);
+/// The causes of other hosts' failures must fit a header together.
+const MAX_CAUSE_BYTES: usize = 1200;
+const MAX_CAUSES: usize = 3;
 
 pub(crate) struct Agent {
     info: v1::AgentInfo,
@@ -33,7 +36,7 @@ pub(crate) struct Agent {
     /// The endpoints whose computes run or are about to, with their minimums.
     active: BTreeMap<String, Resources>,
     claims: BTreeMap<String, (Duration, Resources)>,
-    /// The endpoints for which it stands by, with their minimums.
+    /// The endpoints for which it stands by, with their minimums. These reservations yield to any start that needs the room.
     standbys: BTreeMap<String, Resources>,
     capacity: Resources,
     /// The endpoints that were active when it fell silent, or whose start its last heartbeat may have missed.
@@ -53,34 +56,54 @@ impl Agent {
             .filter_map(|(name, minimum)| (!self.active.contains_key(name)).then_some(minimum))
     }
 
-    fn reservation(&self, endpoint: &str) -> Option<Resources> {
-        self.active.get(endpoint).or(self.standbys.get(endpoint)).copied()
-    }
-
-    fn has_room(&self) -> bool {
-        self.active.len() + self.waiting().count() < self.info.max_computes as usize
-    }
-
     fn reserved(&self) -> Resources {
-        let minimums = self.active.values().chain(self.waiting());
-        minimums.fold(Resources::NONE, |sum, own| sum.combine(*own, u64::saturating_add))
+        sum(self.active.values().chain(self.waiting()))
     }
 
-    /// What the other endpoints leave.
+    /// The minimums of the other active endpoints.
+    fn others(&self, endpoint: &str) -> impl Iterator<Item = &Resources> {
+        self.active
+            .iter()
+            .filter_map(move |(name, minimum)| (name != endpoint).then_some(minimum))
+    }
+
+    /// The minimums of the standbys that would have to yield to the endpoint. Among standbys, the later names yield first.
+    fn rivals(&self, endpoint: &str) -> impl Iterator<Item = &Resources> {
+        let is_standby = self.standbys.contains_key(endpoint);
+        self.standbys.iter().filter_map(move |(name, minimum)| {
+            (!self.active.contains_key(name) && (!is_standby || name.as_str() < endpoint)).then_some(minimum)
+        })
+    }
+
+    /// What the other active endpoints leave.
     fn room_for(&self, endpoint: &str) -> Resources {
-        let own = self.reservation(endpoint).unwrap_or_default();
-        let others = self.reserved().combine(own, u64::saturating_sub);
-        self.capacity.combine(others, u64::saturating_sub)
+        self.capacity
+            .combine(sum(self.others(endpoint)), u64::saturating_sub)
     }
 
-    fn can_reserve(&self, endpoint: &str, minimum: Resources) -> bool {
-        minimum == Resources::NONE || minimum.fits(self.room_for(endpoint))
+    /// What the standbys leave of that.
+    fn spare_for(&self, endpoint: &str) -> Resources {
+        self.room_for(endpoint)
+            .combine(sum(self.rivals(endpoint)), u64::saturating_sub)
+    }
+
+    fn has_place(&self, endpoint: &str, standbys: usize) -> bool {
+        self.active.contains_key(endpoint) || self.active.len() + standbys < self.info.max_computes as usize
     }
 
     /// Concurrent decisions on one endpoint share its reservation.
     fn can_take(&self, endpoint: &str, minimum: Resources) -> bool {
-        (self.has_room() || self.reservation(endpoint).is_some()) && self.can_reserve(endpoint, minimum)
+        self.has_place(endpoint, 0) && minimum.fits(self.room_for(endpoint))
     }
+
+    /// Whether it can take the endpoint and keep its standbys.
+    fn has_spare(&self, endpoint: &str, minimum: Resources) -> bool {
+        self.has_place(endpoint, self.rivals(endpoint).count()) && minimum.fits(self.spare_for(endpoint))
+    }
+}
+
+fn sum<'a>(minimums: impl Iterator<Item = &'a Resources>) -> Resources {
+    minimums.fold(Resources::NONE, |sum, own| sum.combine(*own, u64::saturating_add))
 }
 
 /// The agents by name.
@@ -88,8 +111,8 @@ pub struct Agents {
     pub(crate) peers: Peers<Name, Agent>,
     /// Endpoints that were running when their agent was lost, and since when.
     orphans: BTreeMap<String, Duration>,
-    /// By endpoint: the agents whose hosts could not start it, and when each last said so.
-    pub(crate) host_failures: BTreeMap<String, BTreeMap<Name, Duration>>,
+    /// By endpoint: the agents whose hosts could not start it, when each last said so, and why.
+    pub(crate) host_failures: BTreeMap<String, BTreeMap<Name, (Duration, String)>>,
     /// By endpoint: the agent that last reported a hang, and when. It outlasts a move.
     pub(crate) hangs: BTreeMap<String, (Name, Duration)>,
     /// What each agent is told to start.
@@ -128,8 +151,11 @@ impl Agents {
         self.orphans
             .retain(|_, since| self.peers.now() - *since < RESTART_TIME);
         // All together, or a failure that every host shares would move the endpoint whenever one is forgotten.
-        self.host_failures
-            .retain(|_, agents| agents.values().any(|at| self.peers.now() - *at < FAILURE_MEMORY));
+        self.host_failures.retain(|_, agents| {
+            agents
+                .values()
+                .any(|(at, _)| self.peers.now() - *at < FAILURE_MEMORY)
+        });
         self.hangs
             .retain(|_, (_, at)| self.peers.now() - *at < FAILURE_MEMORY);
         self.orphans.keys().cloned().collect()
@@ -226,10 +252,13 @@ impl Agents {
                 agent.overload.runs(&name);
             } else if is_host_failure {
                 agent.failed_on_host.insert(name.clone());
+                // It ends with the server's log.
+                let start = status.message.len().saturating_sub(MAX_CAUSE_BYTES);
+                let cause = status.message[status.message.floor_char_boundary(start)..].to_owned();
                 self.host_failures
                     .entry(name.clone())
                     .or_default()
-                    .insert(own.clone(), self.peers.now());
+                    .insert(own.clone(), (self.peers.now(), cause));
             }
             let [stored, claimed] = [minimums.get(name.as_str()), agent.active.get(&name)]
                 .map(|minimum| minimum.copied().unwrap_or_default());
@@ -301,11 +330,11 @@ impl Agents {
         let short = self
             .peers
             .iter()
-            .filter(|(_, agent)| !agent.reserved().fits(agent.capacity));
+            .filter(|(_, agent)| !sum(agent.active.values()).fits(agent.capacity));
         let short = short.map(|(name, agent)| v1::Problem {
             what: format!(
                 "the endpoints on agent {name} have minimums of {}, but it has {}",
-                agent.reserved(),
+                sum(agent.active.values()),
                 agent.capacity
             ),
             action: "lower a minimum, suspend an endpoint, or drain the agent".to_owned(),
@@ -324,6 +353,18 @@ impl Agents {
             .get(agent)
             .filter(|agent| !agent.active.contains_key(endpoint));
         agent.is_some_and(|agent| agent.failed_on_host.contains(endpoint))
+    }
+
+    /// The `error` of a failed start on `agent`, with those of the other hosts that were tried.
+    pub fn with_other_failures(&self, agent: &str, endpoint: &str, error: &str) -> String {
+        let all = self.host_failures.get(endpoint).into_iter().flatten();
+        let others = all.filter(|(other, _)| other.as_str() != agent).take(MAX_CAUSES);
+        let others =
+            String::from_iter(others.map(|(other, (_, cause))| format!("\non agent {other}: {cause}")));
+        match others.is_empty() {
+            true => error.to_owned(),
+            false => format!("on agent {agent}: {error}{others}"),
+        }
     }
 
     /// An operator asks for a start, perhaps after repairing a host that had failed it.
@@ -373,8 +414,45 @@ impl Agents {
         self.peers.get(agent)?.standbys.get(endpoint).copied()
     }
 
+    /// Whether an agent has room for the endpoint, apart from its standbys.
+    pub(crate) fn can_take(&self, agent: &Name, endpoint: &str, minimum: Resources) -> bool {
+        self.peers
+            .get(agent)
+            .is_some_and(|known| known.can_take(endpoint, minimum))
+    }
+
+    /// Whether an agent can have the endpoint without displacing a standby.
+    pub(crate) fn has_spare(&self, agent: &Name, endpoint: &str, minimum: Resources) -> bool {
+        self.peers
+            .get(agent)
+            .is_some_and(|known| known.has_spare(endpoint, minimum))
+    }
+
+    /// Whether the room of the endpoint's standby is needed for a start.
+    pub(crate) fn is_displaced(&self, agent: &Name, endpoint: &str, minimum: Resources) -> bool {
+        self.peers
+            .get(agent)
+            .is_some_and(|known| !known.active.contains_key(endpoint) && !known.has_spare(endpoint, minimum))
+    }
+
+    /// Whether a minimum fits only once standbys have left. If so, it is reserved, which makes them leave.
+    pub(crate) fn displace(&mut self, agent: &Name, endpoint: &str, minimum: Resources) -> bool {
+        let must_wait = self.peers.get(agent).is_some_and(|known| {
+            minimum.fits(known.room_for(endpoint))
+                && !minimum.fits(known.spare_for(endpoint))
+                && !known.standbys.get(endpoint).is_some_and(|own| minimum.fits(*own))
+        });
+        if must_wait {
+            self.expect(agent, endpoint, minimum);
+        }
+        must_wait
+    }
+
     /// An agent is starting the endpoint, which thus needs no restart.
     pub(crate) fn claimed(&mut self, agent: &Name, endpoint: &str, minimum: Resources) {
+        if let Some(agent) = self.peers.get_mut(agent) {
+            agent.overload.claims(endpoint);
+        }
         self.expect(agent, endpoint, minimum);
         self.cancel_restart(agent.as_str(), endpoint);
     }
@@ -456,12 +534,12 @@ impl Agents {
             })
     }
 
-    /// Whether an agent is alive, and runs the endpoint or has room for it.
+    /// Whether an agent is alive, and runs the endpoint or has spare room for it.
     pub(crate) fn can_serve(&self, agent: &Name, endpoint: &str, minimum: Resources) -> bool {
         self.peers.alive(agent).is_some_and(|known| {
             known.active.contains_key(endpoint)
-                || known.can_take(endpoint, minimum)
-                || known.can_reserve(endpoint, minimum) && self.may_run(agent, endpoint)
+                || known.has_spare(endpoint, minimum)
+                || minimum.fits(known.room_for(endpoint)) && self.may_run(agent, endpoint)
         })
     }
 
@@ -471,12 +549,9 @@ impl Agents {
         all.filter_map(move |(name, agent)| agent.claims.contains_key(endpoint).then_some(name))
     }
 
-    /// Whether an agent may be given an endpoint.
+    /// Whether an agent may be given an endpoint, if necessary in place of a standby.
     pub(crate) fn accepts(&self, agent: &Name, endpoint: &str, minimum: Resources) -> bool {
-        let known = self.peers.get(agent);
-        known.is_some_and(|known| known.can_take(endpoint, minimum))
-            && self.peers.is_fresh(agent)
-            && !self.drains.contains(agent)
+        self.can_take(agent, endpoint, minimum) && self.peers.is_fresh(agent) && !self.drains.contains(agent)
     }
 
     /// Of the agents that only their silence keeps from an endpoint, the one that was heard last.
@@ -511,6 +586,7 @@ impl Agents {
             (
                 rank(name),
                 !agent.standbys.contains_key(endpoint),
+                !agent.has_spare(endpoint, minimum),
                 siblings.contains(name),
                 self.shares_zone(name, siblings),
                 self.loads.is_under_pressure(name),
@@ -528,7 +604,13 @@ impl Agents {
         };
         let Some(name) = agent else { return suspended };
         match self.peers.alive(name) {
-            Some(agent) => agent.reports.get(endpoint).cloned().unwrap_or(suspended),
+            Some(agent) => {
+                let mut status = agent.reports.get(endpoint).cloned().unwrap_or(suspended);
+                if status.state() == EndpointState::Failed {
+                    status.message = self.with_other_failures(name.as_str(), endpoint, &status.message);
+                }
+                status
+            }
             None if !self.may_run(name, endpoint) => suspended,
             None => v1::EndpointStatus {
                 message: format!("agent {name} does not respond"),

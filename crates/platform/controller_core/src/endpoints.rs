@@ -74,8 +74,11 @@ pub fn place(core: &mut Leader, found: Located<'_>) -> Result<Step, Status> {
     };
     let agents = &mut core.agents;
     let take_over = owner.is_some_and(|agent| agents.needs_fencing(agent, name));
-    if let Some(agent) = chosen {
-        return Ok(assign(agents, found, agent, take_over));
+    match chosen {
+        // Its start will displace a standby.
+        Some(agent) if owner == Some(&agent) => return Ok(Step::Done),
+        Some(agent) => return Ok(assign(agents, found, agent, take_over)),
+        None => {}
     }
     match agents.silent_with_room(name, minimum) {
         _ if agents.is_new() => Ok(Step::Wait),
@@ -194,6 +197,19 @@ fn check_room(agents: &Agents, found: Located<'_>, agent: &Name, minimum: Resour
     }
 }
 
+/// Whether a start on `agent` must wait for standbys to give up their room. That is logged first, because a later leader takes
+/// the room of a standby for free.
+pub fn awaits_room(agents: &mut Agents, found: Located<'_>, agent: &Name) -> bool {
+    found.endpoint.agent.as_ref() == Some(agent)
+        && agents.displace(agent, found.name.as_str(), minimum(found))
+}
+
+fn standby_is_leaving(agent: &Name) -> Status {
+    Status::unavailable(format!(
+        "a standby is giving up its room on agent {agent}; try again"
+    ))
+}
+
 /// Reserves room on the target of a move, before the compute is stopped.
 pub fn reserve_move(agents: &mut Agents, found: Located<'_>, to: &Name) -> Result<(), Status> {
     if let Some(objection) = agents.platforms.objection(to, found) {
@@ -226,6 +242,9 @@ pub fn resize(agents: &mut Agents, found: Located<'_>, wanted: Resources) -> Res
         && (agents.is_active(agent, name) || agents.peers.is_awaited(agent))
     {
         check_room(agents, found, agent, wanted)?;
+        if agents.displace(agent, name, wanted) {
+            return Err(standby_is_leaving(agent));
+        }
         agents.expect(agent, name, wanted);
     }
     Ok(())
@@ -476,6 +495,9 @@ pub fn claim(
     }
     crate::hidden_settings::check(found)?;
     check_room(agents, found, agent, minimum(found))?;
+    if awaits_room(agents, found, agent) {
+        return Err(standby_is_leaving(agent));
+    }
     agents.claimed(agent, name.as_str(), minimum(found));
     Ok(match endpoint.taken_over_unix_micros {
         Some(at) if unix_micros - at < FENCE_MICROS => Claim::Granted,

@@ -18,8 +18,9 @@ const MEMORY: Duration = Duration::from_secs(60);
 pub(crate) struct Signs {
     /// The last two late heartbeats, oldest first. One alone is the end of an outage.
     late: [Option<Duration>; 2],
-    /// The endpoints that it has taken over and not started yet, and since when.
-    takeovers: BTreeMap<String, Duration>,
+    /// The endpoints that it has taken over and not started yet, since when, and whether it has claimed them. Without a claim,
+    /// it may have been lost before the takeover.
+    takeovers: BTreeMap<String, (Duration, bool)>,
 }
 
 impl Signs {
@@ -28,11 +29,17 @@ impl Signs {
             self.late = [self.late[1], Some(now)];
         }
         self.late[0].take_if(|at| now - *at >= MEMORY);
-        self.takeovers.retain(|_, at| now - *at < MEMORY);
+        self.takeovers.retain(|_, (at, _)| now - *at < MEMORY);
     }
 
     pub fn takes_over(&mut self, endpoint: &str, now: Duration) {
-        self.takeovers.insert(endpoint.to_owned(), now);
+        self.takeovers.insert(endpoint.to_owned(), (now, false));
+    }
+
+    pub fn claims(&mut self, endpoint: &str) {
+        if let Some((_, has_claimed)) = self.takeovers.get_mut(endpoint) {
+            *has_claimed = true;
+        }
     }
 
     pub fn runs(&mut self, endpoint: &str) {
@@ -41,6 +48,10 @@ impl Signs {
 
     /// Whether its silence is a poor reason to take the endpoint away.
     pub fn excuse(&self, endpoint: &str) -> bool {
-        self.late[0].is_some() || self.takeovers.contains_key(endpoint)
+        self.late[0].is_some()
+            || self
+                .takeovers
+                .get(endpoint)
+                .is_some_and(|(_, has_claimed)| *has_claimed)
     }
 }

@@ -4,6 +4,8 @@
 //! and takes a primary over only if a quorum of safekeepers misses its compute too. A wrong verdict ends sessions, but loses no
 //! commit: terms and generations fence as in any failover.
 
+mod evidence;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -18,7 +20,8 @@ use crate::Leader;
 use crate::endpoints::{self, Step, minimum};
 use crate::health::Fitness;
 use crate::peers::Peers;
-use crate::platforms::fit;
+use crate::platforms::{differ, fit};
+use evidence::Evidence;
 
 /// How long every witness must have heard nothing.
 pub const SILENCE: Duration = Duration::from_millis(1500);
@@ -26,6 +29,9 @@ pub const SILENCE: Duration = Duration::from_millis(1500);
 /// The same for a process that a new leader has never heard from. The others' heartbeats were waiting for the election, so they
 /// arrive at once.
 const AFTER_ELECTION: Duration = Duration::from_millis(150);
+
+/// In each round, which also keeps them apart from then on.
+const MAX_CHECKS: usize = 8;
 
 #[derive(Clone, Copy)]
 struct Probed {
@@ -45,6 +51,8 @@ pub struct Standbys {
     probed: BTreeMap<String, Probed>,
     /// By endpoint.
     statuses: BTreeMap<String, v1::StandbyStatus>,
+    /// Likewise.
+    evidence: BTreeMap<String, Evidence>,
     tenants: BTreeSet<TenantId>,
 }
 
@@ -56,12 +64,15 @@ impl Standbys {
 
     /// Takes an agent's report on an endpoint.
     pub fn record(&mut self, endpoint: &str, status: v1::StandbyStatus) {
-        if let Some(known) = self
-            .statuses
-            .get_mut(endpoint)
-            .filter(|it| it.agent == status.agent)
-        {
-            *known = status;
+        if let Some(known) = self.evidence.get_mut(endpoint) {
+            known.record(status);
+        }
+    }
+
+    /// Takes the result of one of [`Round::checks`]: why the host would fail a start, or an empty text.
+    pub fn record_check(&mut self, endpoint: &str, agent: &Name, refusal: String) {
+        if let Some(known) = self.evidence.get_mut(endpoint) {
+            known.record_check(agent.as_str(), refusal);
         }
     }
 
@@ -74,10 +85,12 @@ impl Standbys {
     }
 
     pub(crate) fn problems(&self) -> impl Iterator<Item = v1::Problem> {
-        let cold = self
-            .statuses
-            .iter()
-            .filter(|(_, it)| matches!(it.state(), StandbyState::Unplaced | StandbyState::Failed));
+        let cold = self.statuses.iter().filter(|(_, it)| {
+            matches!(
+                it.state(),
+                StandbyState::Unplaced | StandbyState::Failed | StandbyState::Partial
+            )
+        });
         cold.map(|(name, status)| v1::Problem {
             what: format!("endpoint {name} has no warm standby: {}", status.message),
             action: String::new(),
@@ -109,6 +122,8 @@ pub struct Round {
     pub probes: BTreeSet<String>,
     /// The endpoints that each agent is to keep warm.
     pub orders: BTreeMap<Name, BTreeSet<String>>,
+    /// The endpoints whose settings are to be checked against the hosts of their standbys.
+    pub checks: Vec<(String, Name)>,
     /// The endpoints whose safekeepers are to be asked, before a [`take_over`].
     pub suspects: Vec<String>,
     /// Whether shards wait for a round of repairs.
@@ -144,35 +159,49 @@ pub fn plan(core: &mut Leader, state: &State, tables: &Tables) -> Round {
     let may_move = !all.is_empty() && !agents.is_losing_one(SILENCE);
     let is_new = agents.listening_for() < agents.timeout();
     core.standbys.tenants = all.iter().map(|found| found.tenant.0).collect();
-    let (mut round, mut known) = (Round::default(), std::mem::take(&mut core.standbys.statuses));
+    let (mut round, mut known) = (Round::default(), std::mem::take(&mut core.standbys.evidence));
+    core.standbys.statuses.clear();
     round.orders = crate::warming::plan(core, state, tables);
     for found in all {
-        let (name, agent) = (found.name.to_string(), choose(core, found, stored(found)));
+        let (name, owner, present) = (
+            found.name.to_string(),
+            found.endpoint.agent.as_ref(),
+            stored(found),
+        );
+        let (mut evidence, now) = (known.remove(&name).unwrap_or_default(), core.agents.peers.now());
+        evidence.follow(present, |it| Some(core.agents.peers.get(it)?.process), now);
+        let is_displaced = present.is_some_and(|it| core.agents.is_displaced(it, &name, minimum(found)));
+        let agent = choose(core, found, present.filter(|_| !is_displaced), &evidence);
         // A new leader cannot tell that it is losing an agent which it has never heard from.
-        let is_failing_over =
-            found.endpoint.agent.is_some() && found.endpoint.agent.as_ref() == stored(found);
-        if may_move && !(is_new && is_failing_over) && agent.as_ref() != stored(found) {
+        let is_failing_over = owner.is_some() && owner == present;
+        if may_move && !(is_new && is_failing_over) && agent.as_ref() != present {
             round
                 .changes
                 .push(TableChange::Standby(found.timeline.0, agent.clone()));
             agent
                 .as_ref()
                 .inspect(|agent| core.agents.stand_by(agent, &name, minimum(found)));
+        } else if is_displaced {
+            round.changes.push(TableChange::Standby(found.timeline.0, None));
         }
-        let current = match stored(found) {
+        let current = match present {
             Some(agent) => {
                 round
                     .orders
                     .entry(agent.clone())
                     .or_default()
                     .insert(name.clone());
-                match known.remove(&name) {
-                    // The next standby is not chosen before the primary runs.
-                    _ if is_failing_over => {
-                        status(StandbyState::Warming, "", "the previous standby is taking over")
+                // The next standby is not chosen before the primary runs.
+                if is_failing_over {
+                    status(StandbyState::Warming, "", "the previous standby is taking over")
+                } else {
+                    if round.checks.len() < MAX_CHECKS
+                        && core.agents.address(agent).is_some()
+                        && evidence.begin_check(now)
+                    {
+                        round.checks.push((name.clone(), agent.clone()));
                     }
-                    Some(reported) if reported.agent == agent.as_str() => reported,
-                    _ => status(StandbyState::Warming, agent.as_str(), ""),
+                    evidence.status(doubt(core, agent, found))
                 }
             }
             // The choice is not logged yet.
@@ -184,10 +213,12 @@ pub fn plan(core: &mut Leader, state: &State, tables: &Tables) -> Round {
             ),
         };
         core.standbys.statuses.insert(name.clone(), current);
-        let owner = found.endpoint.agent.as_ref();
-        round
-            .probes
-            .extend(owner.and_then(|it| core.agents.address(it)).map(str::to_owned));
+        core.standbys.evidence.insert(name.clone(), evidence);
+        let addresses = owner
+            .into_iter()
+            .chain(present)
+            .filter_map(|it| core.agents.address(it));
+        round.probes.extend(addresses.map(str::to_owned));
         round.suspects.extend(is_suspect(core, found).then_some(name));
         round.has_lost_pageserver |= check_pageservers(core, state, found);
         for node in found.tenant.1.shards.iter().map(|shard| shard.node) {
@@ -258,25 +289,48 @@ fn is_suspect(core: &Leader, found: Located<'_>) -> bool {
     })
 }
 
+fn is_agent_unresponsive(core: &Leader, agent: &Name) -> bool {
+    let address = core.agents.address(agent);
+    core.agents.peers.silence(agent) >= SILENCE && address.is_none_or(|it| ignores_probes(core, it, SILENCE))
+}
+
+/// Why a standby is not called warm, whatever its agent has reported.
+fn doubt(core: &Leader, agent: &Name, found: Located<'_>) -> Option<&'static str> {
+    let differs = |owner| differ(&core.agents, owner, agent);
+    if is_agent_unresponsive(core, agent) {
+        Some("its agent does not respond")
+    } else if found.endpoint.agent.as_ref().is_some_and(differs) && !core.agents.platforms.suits(agent, found)
+    {
+        Some("its host's platform differs from the primary's, and is not known to suit the branch")
+    } else {
+        None
+    }
+}
+
 fn suits(core: &Leader, agent: &Name, found: Located<'_>) -> bool {
     found.endpoint.agent.as_ref() != Some(agent)
         && !core.agents.drains.contains(agent)
-        && core.agents.can_serve(agent, found.name.as_str(), minimum(found))
+        && core.agents.address(agent).is_some()
         && core.agents.platforms.objection(agent, found).is_none()
         && endpoints::fitness(core, agent, found) < Fitness::Unfit
 }
 
-/// The best agent that could start the endpoint now: in another zone if possible, and then the present standby.
-fn best(core: &Leader, found: Located<'_>) -> Option<Name> {
+/// The best agent that could start the endpoint now: one of the lowest `blame`, in another zone if possible, and then the present
+/// standby. `None` excludes an agent.
+fn best<B: Ord>(core: &Leader, found: Located<'_>, blame: impl Fn(&Name) -> Option<B>) -> Option<Name> {
     let (agents, owner) = (&core.agents, found.endpoint.agent.as_ref()?);
     let is_usable = |agent: &Name| {
         let is_sound = agents.peers.silence(agent) < SILENCE
             && endpoints::fitness(core, agent, found) <= Fitness::Unknown;
-        suits(core, agent, found) && (is_sound || agents.standby_room(agent, found.name.as_str()).is_some())
+        let stands_by = agents.standby_room(agent, found.name.as_str()).is_some();
+        suits(core, agent, found)
+            && (is_sound || stands_by && !is_agent_unresponsive(core, agent))
+            && blame(agent).is_some()
     };
     let rank = |agent: &Name| {
         (
             !is_usable(agent),
+            blame(agent),
             agents.shares_zone(agent, &[owner]),
             fit(agents, agent, found),
         )
@@ -286,20 +340,32 @@ fn best(core: &Leader, found: Located<'_>) -> Option<Name> {
         .filter(is_usable)
 }
 
-/// A standby stays where it is unless it must leave, or can leave the primary's zone.
-fn choose(core: &Leader, found: Located<'_>, present: Option<&Name>) -> Option<Name> {
-    let (agents, owner) = (&core.agents, found.endpoint.agent.as_ref());
+/// A standby stays where it is unless it must leave, keeps failing, or can leave the primary's zone. It displaces no other.
+fn choose(core: &Leader, found: Located<'_>, present: Option<&Name>, evidence: &Evidence) -> Option<Name> {
+    let (agents, owner, now) = (
+        &core.agents,
+        found.endpoint.agent.as_ref(),
+        core.agents.peers.now(),
+    );
     let is_near = |agent: &Name| agents.shares_zone(agent, owner.as_slice());
     // The start that follows a failover or move needs the standby's files.
     let is_running = agents.status(owner, found.name.as_str()).state() == EndpointState::Running;
-    match present {
-        Some(agent) if agents.peers.is_awaited(agent) || present == owner && !is_running => present.cloned(),
+    let other = || {
+        best(core, found, |agent| {
+            let has_spare = agents.has_spare(agent, found.name.as_str(), minimum(found));
+            has_spare.then(|| evidence.has_failed_on(agent))
+        })
+    };
+    let better = match present {
+        Some(agent) if agents.peers.is_awaited(agent) || present == owner && !is_running => None,
         Some(agent) if suits(core, agent, found) => {
-            let further = is_near(agent).then(|| best(core, found)).flatten();
-            further.filter(|it| !is_near(it)).or_else(|| present.cloned())
+            let has_given_up = evidence.has_given_up(now);
+            let next = (has_given_up || is_near(agent)).then(other).flatten();
+            next.filter(|it| !evidence.has_failed_on(it) && (has_given_up || !is_near(it)))
         }
-        _ => best(core, found),
-    }
+        _ => return other(),
+    };
+    better.or_else(|| present.cloned())
 }
 
 /// Moves an endpoint whose compute a quorum has missed for [`SILENCE`], unless its agent has reappeared.
@@ -309,7 +375,17 @@ pub fn take_over(core: &mut Leader, tables: &Tables, found: Located<'_>) -> Opti
     // A new leader may have heard from a cold agent first.
     let is_awaited =
         |agent: &Name| core.agents.peers.is_awaited(agent) && core.agents.peers.silence(agent) < SILENCE;
-    let agent = best(core, found).filter(|_| is_suspect(core, found) && !standby.is_some_and(is_awaited))?;
+    let (name, evidence) = (
+        found.name.as_str(),
+        core.standbys.evidence.get(found.name.as_str()),
+    );
+    let blame = |agent: &Name| {
+        let has_failed = evidence.is_some_and(|it| it.blames(agent));
+        let displaces = standby != Some(agent) && !core.agents.has_spare(agent, name, minimum(found));
+        Some((has_failed, displaces))
+    };
+    let agent =
+        best(core, found, blame).filter(|_| is_suspect(core, found) && !standby.is_some_and(is_awaited))?;
     let owner = found.endpoint.agent.as_ref();
     if owner.is_some_and(|it| core.agents.peers.is_awaited(it)) {
         core.standbys.lost_in_election.insert(found.tenant.0);

@@ -101,6 +101,9 @@ pub(crate) fn plan(core: &mut Leader, state: &State, tables: &Tables) -> BTreeMa
             None if owner != Some(&warming.to) && now < warming.needed + LINGER => {}
             _ => return false,
         }
+        if !core.agents.can_take(&warming.to, name, minimum(found)) {
+            return false;
+        }
         core.agents.stand_by(&warming.to, name, minimum(found));
         orders.entry(warming.to.clone()).or_default().insert(name.clone());
         true

@@ -211,6 +211,18 @@ impl Endpoint {
         }
     }
 
+    /// The controllers know why a start has failed on the other hosts too.
+    async fn with_all_hosts(&self, failure: Status) -> Status {
+        if failure.code() == Code::Aborted
+            && v1::Reason::of(&failure).may_be_host()
+            && let Some(status) = self.current_route().await.and_then(|route| route.status.clone())
+            && status.state() == v1::EndpointState::Failed
+        {
+            return Status::aborted(status.message);
+        }
+        failure
+    }
+
     fn agent_failure(&self, route: &v1::EndpointInfo, status: &Status) -> Failure {
         match status.code() {
             Code::NotFound => self.unknown().into(),
@@ -405,14 +417,16 @@ impl Endpoint {
                 let route = self.route().await?;
                 let agent = environment.agent(&route.agent_address)?;
                 let attaching = Link::attach(environment.clone(), agent, route.clone());
-                let failure = |status: Status| match status.code() {
-                    // The controllers are about to roll back.
-                    Code::Aborted if is_handover => {
-                        Failure::Transient(format!("it failed to start: {}", status.message()))
+                let attaching = async {
+                    match attaching.await {
+                        Ok(link) => Ok(link),
+                        // The controllers are about to roll back.
+                        Err(status) if status.code() == Code::Aborted && is_handover => Err(
+                            Failure::Transient(format!("it failed to start: {}", status.message())),
+                        ),
+                        Err(status) => Err(self.agent_failure(&route, &self.with_all_hosts(status).await)),
                     }
-                    _ => self.agent_failure(&route, &status),
                 };
-                let attaching = attaching.map(|link| link.map_err(failure));
                 self.guard(&route, retry.deadline, attaching).await
             };
             match attempt.await {

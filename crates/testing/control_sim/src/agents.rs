@@ -87,6 +87,8 @@ pub struct Agent {
     pub feed: Option<Feed>,
     /// The endpoints that it keeps warm.
     pub warmed: BTreeSet<String>,
+    /// The places that it does not report.
+    pub withheld: u32,
     /// Why no compute starts on its host.
     pub defect: Option<&'static str>,
     killed: CancellationToken,
@@ -98,6 +100,10 @@ pub struct Agents {
     pub restarted: BTreeSet<NodeId>,
     /// Each has [`CAPACITY`], whatever it reports.
     pub claimed_capacity: Option<Resources>,
+    /// Of each, unless it is the usual.
+    pub max_computes: Option<u32>,
+    /// A check of settings notices the [defect](Agent::defect) of a host.
+    pub checks_find_defects: bool,
     /// The agents whose processors are saturated.
     pub busy: BTreeSet<NodeId>,
     /// They are of a release that does not remove a token's passwords.
@@ -194,6 +200,7 @@ impl Agents {
         let mut report = heartbeat(agent.process, std::iter::empty());
         let info = report.agent.get_or_insert_default();
         (info.name, info.address, report.stopping) = (name(id).to_string(), network::address(id), stopping);
+        info.max_computes = self.max_computes.unwrap_or(info.max_computes) - agent.withheld;
         for (name, slot) in &agent.slots {
             let status = Some(slot.status()).filter(|it| it.state() != EndpointState::Suspended);
             report

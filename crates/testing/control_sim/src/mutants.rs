@@ -96,11 +96,15 @@ pub enum Mutant {
     ExposureIsNotRecorded,
     /// An agent is not told to remove a token's passwords before a start.
     StartKeepsTokenPasswords,
+    /// An agent that has had a standby offers one place less.
+    StandbyKeepsItsPlace,
+    /// A start that fails because of its host is reported as the branch's fault.
+    HostBlamesTheBranch,
 }
 
 /// Each mutant, the rule that it must break, and the seed with which it last did.
 #[rustfmt::skip]
-pub const MUTANTS: [(Mutant, Rule, u64); 38] = [
+pub const MUTANTS: [(Mutant, Rule, u64); 40] = [
     (Mutant::UnfencedSafekeepers, Rule::MembersKeepTimelines, 4294967308),
     (Mutant::UnfencedPageservers, Rule::PageserversMatchState, 60 + (11 << 32)),
     (Mutant::UnconfirmedLeader, Rule::MembersKeepTimelines, 28 + (5 << 32)),
@@ -139,6 +143,8 @@ pub const MUTANTS: [(Mutant, Rule, u64); 38] = [
     (Mutant::HeadIsTakenFromProof, Rule::CutOverIsComplete, 9 + (2 << 32)),
     (Mutant::ExposureIsNotRecorded, Rule::TokenPasswordsOpenOnlyTheirBranches, 1),
     (Mutant::StartKeepsTokenPasswords, Rule::TokenPasswordsOpenOnlyTheirBranches, 0),
+    (Mutant::StandbyKeepsItsPlace, Rule::StandbysYield, 0),
+    (Mutant::HostBlamesTheBranch, Rule::FailedStartsMoveOn, 2),
 ];
 
 impl Mutant {

@@ -41,6 +41,8 @@ pub enum Rule {
     PromotionEndsElections,
     FollowerKeepsCommits,
     CutOverIsComplete,
+    StandbysYield,
+    FailedStartsMoveOn,
     #[cfg(test)]
     TokensStayOnTheirBranches,
     #[cfg(test)]

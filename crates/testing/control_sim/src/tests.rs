@@ -189,5 +189,10 @@ fn every_mutant_of_followers_is_caught() {
 
 #[test]
 fn every_mutant_of_tokens_is_caught() {
-    catch(&MUTANTS[36..], world::tokens::run);
+    catch(&MUTANTS[36..38], world::tokens::run);
+}
+
+#[test]
+fn every_mutant_of_full_agents_is_caught() {
+    catch(&MUTANTS[38..], world::full_agents::run);
 }

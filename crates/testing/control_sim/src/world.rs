@@ -309,6 +309,8 @@ mod capacity;
 #[cfg(test)]
 mod expiry;
 #[cfg(test)]
+pub mod full_agents;
+#[cfg(test)]
 mod history;
 #[cfg(test)]
 mod overload;

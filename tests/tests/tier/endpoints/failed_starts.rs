@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use super::Hosted;
 
 #[test]
-fn an_endpoint_leaves_a_failing_host_but_not_for_the_words_in_its_settings() {
+fn an_endpoint_leaves_a_failing_host_and_its_error_names_each_host() {
     let mut cluster = Hosted::start(&["a1"]);
     // The shim refuses a script in place of the server.
     let binaries = cluster.path("wrapper");
@@ -27,12 +27,19 @@ fn an_endpoint_leaves_a_failing_host_but_not_for_the_words_in_its_settings() {
     assert!(cluster.process("a2").log().contains("refusing to start"));
     assert_eq!(cluster.show("acme-dev")["agent"], "a1");
 
-    cluster.sql(
-        "acme-main",
-        "alter system set shared_preload_libraries = 'Too many open files'",
-    );
+    // Another host might have the library.
+    cluster.sql("acme-main", "alter system set shared_preload_libraries = absent");
     cluster.run(&["endpoint", "suspend", "acme-main", "--force"]);
-    cluster.refuses(&["endpoint", "start", "acme-main"], "Too many open files");
-    cluster.wait_for_endpoint("acme-main", "its failure", |row| row["state"] == "failed");
-    assert_eq!(cluster.show("acme-main")["agent"], "a1");
+    let of_command = cluster.refusal(&["endpoint", "start", "acme-main"]);
+    let of_login = cluster.try_client("acme-main").err().unwrap();
+    for error in [of_command, of_login] {
+        for part in [
+            "on agent a1: ",
+            "could not access file",
+            "on agent a2: ",
+            "refusing to start",
+        ] {
+            assert!(error.contains(part), "{part}: {error}");
+        }
+    }
 }

@@ -362,7 +362,7 @@ fn the_next_leader_rolls_back_a_move_whose_reply_was_lost() {
 
     let operation = || cluster.json(&["operation", "list"]).remove(0);
     wait_until("the rollback", || operation()["state"] != "running");
-    let outcome = "with the previous shared_preload_libraries";
+    let outcome = "runs again on agent a1 with the previous shared_preload_libraries";
     assert_has(&operation().to_string(), outcome);
     assert_eq!(cluster.show(DIRECT)["settings"], json!({}));
     assert_has(&kept.query("show app.tenant"), "(acme)");

@@ -318,6 +318,7 @@ fn target(core: &Leader, found: Located<'_>, from: &Name, used: [f64; 2]) -> Opt
             && !siblings.contains(agent)
             && (!agents.shares_zone(agent, &siblings) || agents.shares_zone(from, &siblings))
             && agents.accepts(agent, found.name.as_str(), minimum(found))
+            && agents.has_spare(agent, found.name.as_str(), minimum(found))
             && agents.platforms.objection(agent, found).is_none()
             && fit(agents, agent, found) == Fit::Good
             && fitness(core, agent, found) <= Fitness::Unknown

@@ -4,6 +4,7 @@
 
 use std::convert::Infallible;
 use std::pin::pin;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
@@ -44,6 +45,9 @@ pub(super) struct Warmer {
 struct Report {
     warm: bool,
     cached_bytes: u64,
+    /// Hot pages that it has no room for.
+    #[serde(default)]
+    omitted_bytes: u64,
     lag_bytes: u64,
 }
 
@@ -73,6 +77,7 @@ impl Computes {
     pub async fn warm(
         &self,
         endpoint: &v1::EndpointInfo,
+        local_disk_bytes: &AtomicU64,
         cancel: &CancellationToken,
         report: impl Fn(v1::StandbyStatus),
     ) -> anyhow::Result<()> {
@@ -123,7 +128,7 @@ impl Computes {
             let result = tokio::select! {
                 () = stop.cancelled() => Ok(()),
                 ended = running.ended() => bail!("the warmer exited ({ended})"),
-                failed = self.poll_warmer(timeline, &access, &admin, &report) => failed.map(drop),
+                failed = self.poll_warmer(timeline, local_disk_bytes, &access, &admin, &report) => failed.map(drop),
             };
             running.stop(TIMEOUT).await;
             result
@@ -158,6 +163,7 @@ impl Computes {
     async fn poll_warmer(
         &self,
         timeline: Timeline,
+        local_disk_bytes: &AtomicU64,
         access: &Access,
         admin: &str,
         report: &impl Fn(v1::StandbyStatus),
@@ -165,10 +171,13 @@ impl Computes {
         let (client, mut status) = (access.admin_client(admin, TIMEOUT)?, v1::StandbyStatus::default());
         loop {
             self.check_warming()?;
+            // The primary's cache gets no more than this either.
+            let allowed = local_disk_bytes.load(Relaxed) / 2;
             let budget = self
                 .kept
                 .standby_budget(timeline, status.cached_bytes)
-                .min(self.common.local_cache_bytes.unwrap_or(u64::MAX));
+                .min(self.common.local_cache_bytes.unwrap_or(u64::MAX))
+                .min(allowed);
             let mut request = pin!(client.request(WARMER_PATH, Some(budget.into())));
             let response = match tokio::time::timeout(STALE, &mut request).await {
                 Ok(response) => response,
@@ -187,14 +196,22 @@ impl Computes {
             let (state, message) = match now.warm {
                 _ if budget == 0 => (
                     StandbyState::Failed,
-                    "its agent's disk has no room for kept files",
+                    "its agent's disk has no room for kept files".to_owned(),
                 ),
-                true => (StandbyState::Warm, ""),
-                false => (StandbyState::Warming, ""),
+                true if now.omitted_bytes > 0 && budget < allowed => (
+                    StandbyState::Partial,
+                    format!(
+                        "its agent has no room for {} of {} MiB of hot pages; raise `kept_files_bytes` or `local_cache_bytes` there",
+                        now.omitted_bytes.div_ceil(1 << 20),
+                        (now.omitted_bytes + now.cached_bytes).div_ceil(1 << 20)
+                    ),
+                ),
+                true => (StandbyState::Warm, String::new()),
+                false => (StandbyState::Warming, String::new()),
             };
             status.set_state(state);
             (status.message, status.cached_bytes, status.lag_bytes) =
-                (message.to_owned(), now.cached_bytes, now.lag_bytes);
+                (message, now.cached_bytes, now.lag_bytes);
             report(status.clone());
             tokio::time::sleep(INTERVAL).await;
         }

@@ -33,8 +33,11 @@ impl SettingChecks for Service {
             let own = own.map(|(name, value)| (name.trim().to_lowercase(), value.to_owned()));
             settings.extend(own.filter(|(name, _)| !request.changed.contains(name)));
             settings.extend(request.endpoint);
-            let refusal =
-                requirements::refusal(owner, &pg_bin, &settings, &request.changed).unwrap_or_default();
+            let judged = match request.changed.is_empty() {
+                true => settings.keys().cloned().collect(),
+                false => request.changed,
+            };
+            let refusal = requirements::refusal(owner, &pg_bin, &settings, &judged).unwrap_or_default();
             Ok(Response::new(v1::SettingsVerdict { refusal }))
         });
         check.await.map_err(|error| Status::internal(error.to_string()))?

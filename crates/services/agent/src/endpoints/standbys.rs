@@ -1,7 +1,7 @@
 //! Keeps a warmer running for each endpoint that has its standby here, or is about to move here.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -40,6 +40,8 @@ struct Standby {
     endpoint: v1::EndpointInfo,
     /// Its primary is about to start here, so it is too late for a new warmer.
     is_assigned: AtomicBool,
+    /// The endpoint's limit, or the maximum.
+    local_disk_bytes: AtomicU64,
     status: Mutex<v1::StandbyStatus>,
     cancel: CancellationToken,
 }
@@ -90,9 +92,9 @@ impl v1::standbys_server::Standbys for Service {
         request: Request<v1::KeepWarmRequest>,
     ) -> Result<Response<v1::StandbyList>, Status> {
         let (agent, mut response) = (&self.0, v1::StandbyList::default());
+        let request = request.into_inner();
         let wanted = BTreeMap::from_iter(
             request
-                .into_inner()
                 .endpoints
                 .into_iter()
                 .map(|endpoint| (endpoint.name.clone(), endpoint)),
@@ -108,10 +110,12 @@ impl v1::standbys_server::Standbys for Service {
             .for_each(|(_, standby)| standby.cancel.cancel());
         for (name, endpoint) in wanted {
             let is_assigned = endpoint.agent == agent.info.name;
+            let local_disk_bytes = request.local_disk_bytes.get(&name).copied().unwrap_or(u64::MAX);
             let standby = listed.entry(name.clone()).or_insert_with(|| {
                 let standby = Arc::new(Standby {
                     endpoint,
                     is_assigned: is_assigned.into(),
+                    local_disk_bytes: local_disk_bytes.into(),
                     status: status(StandbyState::Warming, String::new()).into(),
                     cancel: agent.stopping.child_token(),
                 });
@@ -122,6 +126,7 @@ impl v1::standbys_server::Standbys for Service {
                 standby
             });
             standby.is_assigned.store(is_assigned, Relaxed);
+            standby.local_disk_bytes.store(local_disk_bytes, Relaxed);
             response.standbys.insert(name, lock(&standby.status).clone());
         }
         Ok(Response::new(response))
@@ -167,7 +172,7 @@ async fn supervise(agent: Arc<Agent>, standby: Arc<Standby>) {
             written.map_err(|status| format!("cannot get a token: {}", status.message()))?;
             agent
                 .computes
-                .warm(endpoint, cancel, report)
+                .warm(endpoint, &standby.local_disk_bytes, cancel, report)
                 .await
                 .map_err(|error| format!("{error:#}"))
         };

@@ -9,20 +9,43 @@ const SYSTEM_ERRORS: [&str; 5] = [
     "Too many open files",
     "Too many open files in system",
 ];
-const BROKEN_INSTALLATION: [&str; 2] = [
+/// Another host may have the library, file, memory or socket.
+const LACKS: [&str; 13] = [
     "error while loading shared libraries",
     "incomplete PostgreSQL installation",
+    "could not access file",
+    "could not load library",
+    "incompatible library",
+    "could not load server certificate file",
+    "could not access private key file",
+    "could not load root certificate file",
+    "could not map anonymous shared memory",
+    "could not create shared memory segment",
+    "could not create semaphores",
+    "could not create any",
+    "huge pages not supported",
+];
+/// Their values name a locale or a time zone of the host.
+const LOCAL_SETTINGS: [&str; 6] = [
+    "lc_messages",
+    "lc_monetary",
+    "lc_numeric",
+    "lc_time",
+    "TimeZone",
+    "log_timezone",
 ];
 
-/// Whether the host lacks a resource or a part of Postgres. A value that a message quotes does not count.
+/// Whether the host may lack something that Postgres needs. A value that a message quotes does not count.
 pub(super) fn blames_host(log: &str) -> bool {
     log.lines().any(|line| {
-        let unquoted = line.split('"').next().unwrap_or_default();
+        let mut parts = line.split('"');
+        let (unquoted, first_quoted) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
         // The system's error ends the message, which in a CSV or JSON log is a quoted field.
         let ends_message =
             |error: &&str| line.ends_with(&format!(": {error}")) || line.contains(&format!(": {error}\","));
         SYSTEM_ERRORS.iter().any(ends_message)
-            || BROKEN_INSTALLATION.iter().any(|sign| unquoted.contains(sign))
+            || LACKS.iter().any(|sign| unquoted.contains(sign))
+            || unquoted.ends_with("invalid value for parameter ") && LOCAL_SETTINGS.contains(&first_quoted)
     })
 }
 
@@ -57,16 +80,24 @@ mod tests {
                 true,
             ),
             (
-                r#"FATAL:  invalid value for parameter "TimeZone": "a: No space left on device""#,
+                r#"FATAL:  invalid value for parameter "DateStyle": "a: No space left on device""#,
                 false,
             ),
             (
-                r#"FATAL:  could not access file "incomplete PostgreSQL installation""#,
+                r#"FATAL:  invalid value for parameter "work_mem": "incomplete PostgreSQL installation""#,
                 false,
+            ),
+            (
+                r#"LOG:  invalid value for parameter "lc_time": "de_DE.UTF-8""#,
+                true,
+            ),
+            (
+                r#"FATAL:  could not access file "pgaudit": No such file or directory"#,
+                true,
             ),
             (
                 "FATAL:  could not map anonymous shared memory: Cannot allocate memory",
-                false,
+                true,
             ),
         ] {
             assert_eq!(

@@ -15,6 +15,8 @@ const LOOKUPS_PER_STEP: usize = 65_536;
 
 pub(crate) struct Plan {
     budget: usize,
+    /// The listed pages that the budget has no room for.
+    pub omitted: u64,
     gaps: Vec<Range<Page>>,
     listed: Peekable<Box<dyn Iterator<Item = Page> + Send>>,
 }
@@ -23,6 +25,7 @@ impl Plan {
     /// An eighth of the budget stays free for pages that WAL changes before they are listed.
     pub(crate) fn new(list: &List, cache: &Cache<impl Disk>) -> Plan {
         let budget = cache.limits.pages;
+        let listed_pages = list.best(ForkNumber::Main, usize::MAX).pages();
         let (list, mut gaps) = (list.best(ForkNumber::Main, budget - budget / 8), Vec::new());
         if cache.is_crowded() && list.pages() > 0 || cache.pages() > budget {
             let mut from = ALL.start;
@@ -35,6 +38,7 @@ impl Plan {
         let listed: Box<dyn Iterator<Item = Page> + Send> = Box::new(list.ranked());
         Plan {
             budget,
+            omitted: listed_pages - list.pages(),
             gaps,
             listed: listed.peekable(),
         }

@@ -65,6 +65,7 @@ struct Shared {
     budget_bytes: u64,
     warm_until: Option<Instant>,
     cached_bytes: u64,
+    omitted_bytes: u64,
     lag_bytes: u64,
 }
 
@@ -89,6 +90,7 @@ impl Warmer {
             "role": "warmer",
             "warm": shared.warm_until.is_some_and(|until| Instant::now() < until),
             "cached_bytes": shared.cached_bytes,
+            "omitted_bytes": shared.omitted_bytes,
             "lag_bytes": shared.lag_bytes,
         })
     }
@@ -289,6 +291,7 @@ impl Replay<'_> {
                 () = sleep_until(tick) => {
                     tick = Instant::now() + TICK;
                     is_filled &= !self.cache.is_behind;
+                    warmer.shared().omitted_bytes = plan.omitted * PAGE_SIZE as u64;
                     self.exchange(&mut warmer.shared(), &wal.commits.borrow(), is_filled);
                     has_failed |= self.cache.is_behind;
                     if plan.is_outdated(&self.cache) {

@@ -11,7 +11,7 @@ import { deleteEndpoint, editEndpoint, restartEndpoint } from "./forms.js";
 /** @type {Record<string, import("../ui/widgets.js").Tone>} */
 const TONES = { running: "good", starting: "info", failed: "bad", unknown: "warn" };
 /** @type {typeof TONES} */
-const STANDBY_TONES = { warm: "good", warming: "info", unplaced: "warn", failed: "bad" };
+const STANDBY_TONES = { warm: "good", warming: "info", partial: "warn", unplaced: "warn", failed: "bad" };
 
 /** @param {Api.Endpoint} endpoint */
 export const endpointStatus = ({ state }) => status(state, TONES[state] ?? "neutral");

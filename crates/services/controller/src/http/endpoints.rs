@@ -86,7 +86,7 @@ pub struct Endpoint {
 /// The agent that is ready to take over a primary.
 #[derive(Serialize, ToSchema)]
 struct Standby {
-    /// `unplaced`, `warming`, `warm` or `failed`.
+    /// `unplaced`, `warming`, `warm`, `partial` or `failed`.
     state: String,
     agent: Option<String>,
     /// Why it is not warm, if there is a cause to name.

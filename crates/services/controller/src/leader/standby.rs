@@ -17,7 +17,7 @@ use crate::controller::Controller;
 use crate::followers::decide;
 use crate::in_use::Members;
 use crate::nodes::Nodes;
-use crate::service::{AgentCalls, Log};
+use crate::service::{AgentCalls, Log, setting_checks};
 
 const INTERVAL: Duration = Duration::from_millis(200);
 /// Agents get their orders once in this many rounds.
@@ -36,6 +36,12 @@ pub(super) async fn run(controller: Arc<Controller>) {
         probed.keep(&round.probes.iter().map(String::as_str).collect());
         for address in round.probes {
             calls.spawn(probe(controller.clone(), probed.clone(), address));
+        }
+        for (name, agent) in round.checks {
+            let controller = controller.clone();
+            calls.spawn(async move {
+                let _ = timeout(TIMEOUT, Box::pin(check_host(&controller, &name, &agent))).await;
+            });
         }
         for name in round
             .suspects
@@ -91,6 +97,10 @@ async fn order(controller: Arc<Controller>, agent: Name, names: BTreeSet<String>
         .iter()
         .filter_map(|name| describe(&controller, name))
         .collect();
+    let limits = names
+        .iter()
+        .filter_map(|name| Some((name.clone(), local_disk_bytes(&controller, name)?)));
+    request.local_disk_bytes.extend(limits);
     let call = async |channel| StandbysClient::new(channel).keep_warm(request).await;
     let mut response = AgentCalls::of(&controller)
         .connections()
@@ -115,6 +125,28 @@ async fn order(controller: Arc<Controller>, agent: Name, names: BTreeSet<String>
 
 fn describe(controller: &Controller, name: &str) -> Option<v1::EndpointInfo> {
     Some(controller.describe(controller.find_endpoint(&controller.raft.state(), name).ok()?))
+}
+
+fn local_disk_bytes(controller: &Controller, name: &str) -> Option<u64> {
+    decide(controller, |core, state, tables| {
+        let policy = tables.policies().of(core.index.find(state, name).ok()?);
+        (policy.local_disk_bytes > 0).then_some(policy.local_disk_bytes)
+    })
+}
+
+async fn check_host(controller: &Controller, name: &str, agent: &Name) -> Option<()> {
+    let (branch, options, address) = controller.decide(|core, state| {
+        let found = core.index.find(state, name).ok()?;
+        let address = core.agents.address(agent)?.to_owned();
+        Some((
+            (found.tenant.0, found.timeline.0),
+            found.endpoint.options(),
+            address,
+        ))
+    })?;
+    let refusal = setting_checks::refusal_of_host(controller, &address, branch, options).await?;
+    controller.core().standbys.record_check(name, agent, refusal);
+    Some(())
 }
 
 async fn take_over(controller: &Controller, name: &str) -> Option<()> {

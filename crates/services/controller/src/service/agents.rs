@@ -1,5 +1,7 @@
 //! What agents and gateways ask of the controllers.
 
+use std::time::Duration;
+
 use lakebed_control_client::endpoint::BRANCH_NOT_READY;
 use lakebed_controller_core::endpoints::{Claim, Step};
 use lakebed_controller_core::followers::admit_writer;
@@ -22,6 +24,9 @@ use crate::wire;
 
 /// Keeps a response below the limit on messages.
 const MAX_RELEASED: usize = 8192;
+/// How long a claim waits for standbys to give up their room, and how often it looks.
+const ROOM_WAIT: Duration = Duration::from_secs(1);
+const ROOM_POLL: Duration = Duration::from_millis(50);
 
 pub async fn register_agent(
     controller: &Controller,
@@ -88,6 +93,20 @@ async fn agent_stopped(log: Log<'_>, views: Views<'_>, agent: Name) -> Result<v1
     })
 }
 
+/// Spares the claim a refusal.
+async fn await_room(controller: &Controller, name: &str, agent: &Name) {
+    let deadline = tokio::time::Instant::now() + ROOM_WAIT;
+    let must_wait = || {
+        controller.decide(|core, state| {
+            let found = core.index.find(state, name);
+            found.is_ok_and(|found| endpoints::awaits_room(&mut core.agents, found, agent))
+        })
+    };
+    while must_wait() && tokio::time::Instant::now() < deadline {
+        tokio::time::sleep(ROOM_POLL).await;
+    }
+}
+
 pub async fn claim_endpoint(
     controller: &Controller,
     request: v1::ClaimEndpointRequest,
@@ -99,6 +118,7 @@ pub async fn claim_endpoint(
     } else {
         leave_draining(controller, &request.name, &agent).await?;
     }
+    await_room(controller, &request.name, &agent).await;
     let found = log.look(|state| {
         let found = controller.find_endpoint(state, &request.name)?;
         let is_incomplete = controller

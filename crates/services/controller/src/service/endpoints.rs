@@ -367,6 +367,15 @@ pub async fn control_endpoint(
         }
         result = calls.tell(&info, action.clone(), CONTROL_TIMEOUT).await;
     }
-    info.status = Some(result?);
+    info.status = Some(result.map_err(|status| match Reason::of(&status) {
+        reason if reason.may_be_host() => {
+            let core = controller.core();
+            let all = core
+                .agents
+                .with_other_failures(&info.agent, &info.name, status.message());
+            reason.status(status.code(), all)
+        }
+        _ => status,
+    })?);
     Ok(info)
 }

@@ -26,6 +26,20 @@ use crate::nodes::NodeError;
 /// For the pageserver, and for all agents together.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
+/// As with [`CONTEXT`], whether Postgres accepts their values depends on the host. A compute overrides none of them.
+const OF_THE_HOST: [&str; 10] = [
+    "huge_pages",
+    "lc_messages",
+    "lc_monetary",
+    "lc_numeric",
+    "lc_time",
+    "log_timezone",
+    "session_preload_libraries",
+    "shared_buffers",
+    "shared_preload_libraries",
+    "timezone",
+];
+
 type Settings = BTreeMap<String, String>;
 
 fn refused(reason: impl std::fmt::Display) -> Status {
@@ -83,6 +97,46 @@ pub async fn check_branch_settings(controller: &Controller, stored: &Stored, set
         options.as_ref(),
     )
     .await
+}
+
+/// Why the agent at `address` would fail the endpoint's next start; empty if it would not. `None` if that cannot be determined.
+pub async fn refusal_of_host(
+    controller: &Controller,
+    address: &str,
+    branch: (TenantId, TimelineId),
+    options: Options,
+) -> Option<String> {
+    let (stored, _) = configuration_of(Views::of(controller), branch).await?.settings();
+    let version = controller
+        .raft
+        .state()
+        .cluster_of(branch.0, branch.1)?
+        .postgres_major;
+    let matters = |(name, _): &(String, String)| {
+        OF_THE_HOST.contains(&name.as_str()) || CONTEXT.contains(&name.as_str())
+    };
+    let request = v1::CheckSettingsRequest {
+        postgres_major: version.into(),
+        changed: Vec::new(),
+        stored: stored
+            .into_iter()
+            .map(|it| (it.name, it.value))
+            .filter(matters)
+            .collect(),
+        endpoint: options.settings.into_iter().filter(matters).collect(),
+    };
+    let call = async |channel| SettingChecksClient::new(channel).check_settings(request).await;
+    match controller
+        .endpoints
+        .connections
+        .call(address, TIMEOUT, call)
+        .await
+    {
+        Ok(verdict) => Some(verdict.refusal),
+        Err(error) => {
+            (error.code() == Some(Code::NotFound)).then(|| format!("Postgres {version} is not installed"))
+        }
+    }
 }
 
 async fn configuration_of(views: Views<'_>, (tenant, timeline): (TenantId, TimelineId)) -> Option<Stored> {

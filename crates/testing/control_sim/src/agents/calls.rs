@@ -69,9 +69,15 @@ pub async fn execute(agent: NodeId, call: &Call) -> Result<Reply, Status> {
         "RunFeedStep" => reply(followers::feeds::step(agent, call.message()).await?),
         "ConfirmRevocations" if site(|s| s.agents.are_outdated) => Err(Status::unimplemented("")),
         "ConfirmRevocations" => reply(()),
-        "FindBinaries" | "AnalyzeMissing" | "CheckSettings" | "TryCutOver" | "EndLockouts" | "ReadMeter" => {
-            reply(())
-        }
+        "CheckSettings" => reply(message!(SettingsVerdict {
+            refusal: site(|s| s
+                .agents
+                .get(agent)
+                .defect
+                .filter(|_| s.agents.checks_find_defects))
+            .unwrap_or_default()
+        })),
+        "FindBinaries" | "AnalyzeMissing" | "TryCutOver" | "EndLockouts" | "ReadMeter" => reply(()),
         method => panic!("an agent has no model of {method}"),
     }
 }
@@ -88,6 +94,9 @@ fn keep_warm(s: &mut Site, agent: NodeId, request: v1::KeepWarmRequest) -> v1::S
         .map(|it| (it.name, message!(StandbyStatus { state: state })));
     list.standbys.extend(statuses);
     s.agents.get(agent).warmed = list.standbys.keys().cloned().collect();
+    if s.is(Mutant::StandbyKeepsItsPlace) && !list.standbys.is_empty() {
+        s.agents.get(agent).withheld = 1;
+    }
     list
 }
 

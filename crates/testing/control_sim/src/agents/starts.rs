@@ -93,7 +93,8 @@ async fn start(agent: NodeId, name: &str) -> Result<Compute, Status> {
         let rejected =
             s.running(|it| bad.is_some() && it.request.as_ref().map(|tag| &tag.id) == bad.as_ref());
         if let Some(problem) = s.agents.get(agent).defect.or(rejected.map(|_| REJECTED)) {
-            return Err(Status::aborted(problem));
+            let is_hidden = s.is(Mutant::HostBlamesTheBranch);
+            return Err(Status::aborted(if is_hidden { REJECTED } else { problem }));
         }
         s.agents.slot(agent, name).is_starting = true;
         Ok(s.delay() + s.slowness(agent))

@@ -1,5 +1,6 @@
 //! Endpoints that want more than the agents have, while they are resized, agents are drained or restart, and leaders change.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use lakebed_proto::resources::{MIN_CPU_MILLIS, MIN_MEMORY_BYTES, Resources};
@@ -16,18 +17,21 @@ use crate::users::operators;
 
 const REPLICAS: u64 = 8;
 
-fn options(minimum: Resources) -> v1::EndpointChange {
+pub(super) fn options(minimum: Resources) -> v1::EndpointChange {
     let settings = [
         (MIN_CPU_MILLIS, minimum.cpu_millis),
         (MIN_MEMORY_BYTES, minimum.memory_bytes),
     ];
+    let set = settings.into_iter().filter(|(_, value)| *value > 0);
     message!(EndpointChange {
         idle_timeout_ms: 0_u64,
-        set: settings.map(|(name, value)| (name.to_owned(), value.to_string()))
+        set: set
+            .map(|(name, value)| (name.to_owned(), value.to_string()))
+            .collect::<HashMap<_, _>>()
     })
 }
 
-async fn create(id: u64, minimum: Resources) {
+pub(super) async fn create(id: u64, minimum: Resources) {
     let name = format!("r{id}");
     rpc!(
         create_endpoint,

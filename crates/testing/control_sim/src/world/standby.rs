@@ -35,7 +35,7 @@ fn cut(nodes: &[NodeId]) {
     site(|s| s.network.down.extend(links.map(|link| (link, Duration::MAX))));
 }
 
-fn freeze(nodes: &[NodeId]) {
+pub(super) fn freeze(nodes: &[NodeId]) {
     cut(nodes);
     site(|s| {
         s.network
@@ -163,7 +163,7 @@ fn new_caches_are_filled_only_after_the_failover() {
             wait(9).await;
             assert!(warm_standby().is_some());
             assert_eq!(count("PlaceSecondaries"), 0);
-            wait(4).await;
+            wait(5).await;
             assert_eq!(count("PlaceSecondaries"), 1);
         });
     }
@@ -331,6 +331,16 @@ fn an_agent_that_falls_silent_during_a_takeover_may_finish_it() {
             sleep(Duration::from_millis(5)).await;
         }
         let after = generation();
+        let agent = agents::name(standby);
+        rpc!(
+            claim_endpoint,
+            ClaimEndpointRequest {
+                name: MAIN,
+                agent: agent.as_str()
+            }
+        )
+        .await
+        .unwrap();
         freeze(&[standby]);
         wait(1).await;
         let status = site(|s| s.group.leader().core().standbys.all()[MAIN].clone());
@@ -343,4 +353,47 @@ fn an_agent_that_falls_silent_during_a_takeover_may_finish_it() {
         wait(4).await;
         assert_ne!(generation(), after, "a finished takeover is no excuse");
     });
+}
+
+fn third(standby: NodeId) -> NodeId {
+    AGENTS[1..].iter().copied().find(|it| *it != standby).unwrap()
+}
+
+#[test]
+fn a_standby_that_is_lost_with_its_primary_delays_nothing() {
+    for gap_ms in [0, 300, 1200] {
+        trial(1, async |standby| {
+            freeze(&AGENTS[..1]);
+            sleep(Duration::from_millis(gap_ms)).await;
+            freeze(&[standby]);
+            wait(4).await;
+            assert_eq!(host(), Some(third(standby)), "{gap_ms}");
+        });
+    }
+}
+
+#[test]
+fn a_standby_whose_host_cannot_start_the_primary_is_passed_over_and_replaced() {
+    for is_lost in [true, false] {
+        trial(1, async |standby| {
+            site(|s| {
+                s.agents.checks_find_defects = true;
+                s.agents.get(standby).defect = Some("a library is missing");
+            });
+            wait(62).await;
+            let status = site(|s| s.group.leader().core().standbys.all()[MAIN].clone());
+            assert_eq!(
+                status.message,
+                "its host cannot start the endpoint: a library is missing"
+            );
+            if is_lost {
+                freeze(&AGENTS[..1]);
+                wait(3).await;
+                assert_eq!((host(), moved()), (Some(third(standby)), [0, 1, 0]));
+            } else {
+                wait(25).await;
+                assert_eq!(warm_standby(), Some(third(standby)));
+            }
+        });
+    }
 }

@@ -157,7 +157,7 @@ fn a_stopping_agent_waits_for_a_doubtful_successor_and_for_transactions() {
     register(&mut core, &a);
     assert_eq!(leaving(&mut core, false), 0);
     register(&mut core, &b);
-    core.agents.host_failures = [(NAME.to_owned(), [(b, Duration::ZERO)].into())].into();
+    core.agents.host_failures = [(NAME.to_owned(), [(b, Default::default())].into())].into();
     assert_eq!([false, true].map(|force| leaving(&mut core, force)), [1, 0]);
     assert!(drain::plan(&mut core, &state).is_empty());
     core.agents.host_failures.clear();

@@ -16,6 +16,8 @@ use crate::lock;
 
 /// How long a failed move may take to return.
 const RETURN_TIME: Duration = Duration::from_secs(600);
+/// For this long after a compute has run here, a failed start is left to the handover's rollback.
+const BLAMELESS_TIME: Duration = Duration::from_secs(60);
 
 /// What the agent knows of the compute that a handover has stopped.
 #[derive(Clone)]
@@ -59,11 +61,12 @@ pub(in crate::endpoints) async fn start<F: Future<Output = Result<Arc<Process>, 
         }
         result => return result,
     };
-    if rollback.is_first_start {
-        // Blaming the host would move the endpoint to an agent that cannot roll it back.
-        return Err(Reason::Unspecified.attach(failure));
-    }
-    let Some(mut revert) = rollback.revert else {
+    // Blaming the host would move the endpoint to an agent that cannot roll it back.
+    let failure = match rollback.is_first_start || rollback.stopped.elapsed() < BLAMELESS_TIME {
+        true => Reason::Unspecified.attach(failure),
+        false => failure,
+    };
+    let Some(mut revert) = rollback.revert.filter(|_| !rollback.is_first_start) else {
         return Err(failure);
     };
     for scope in [Scope::Suspects, Scope::Certificates, Scope::Settings] {
