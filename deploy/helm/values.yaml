@@ -67,7 +67,7 @@ agent:
   sharedMemory: 2Gi                       # 1 MiB for each GiB of relations
 
 gateway:
-  replicas: 2
+  # replicas: 3                           # default: 3, or 2 with ClusterIP
   resources:
     requests: {cpu: 500m, memory: 512Mi}
   drainSeconds: 300                       # for a stopping pod to close its sessions between transactions

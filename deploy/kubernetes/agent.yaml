@@ -30,7 +30,6 @@ spec:
   serviceName: agent
   replicas: 2
   podManagementPolicy: Parallel
-  minReadySeconds: 30                     # for DNS caches, before the next agent hands endpoints to it
   selector:
     matchLabels: {app: agent}
   template:
@@ -85,6 +84,7 @@ spec:
             failureThreshold: 6
           readinessProbe:
             httpGet: {path: /readyz, port: admin}
+            initialDelaySeconds: 30       # for DNS caches, before the next agent hands endpoints to it
             periodSeconds: 2
             timeoutSeconds: 5
           resources:

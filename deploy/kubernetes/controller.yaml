@@ -126,6 +126,7 @@ spec:
             failureThreshold: 6
           readinessProbe:                 # ready while it knows a leader
             httpGet: {path: /readyz, port: admin}
+            initialDelaySeconds: 10       # drains, and rollouts before Kubernetes 1.34, ignore minReadySeconds
             periodSeconds: 2
             timeoutSeconds: 5
           resources:

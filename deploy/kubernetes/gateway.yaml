@@ -95,8 +95,8 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 10
             failureThreshold: 6
-          readinessProbe:
-            httpGet: {path: /readyz, port: admin}
+          readinessProbe:                 # passes during the notice, or kube-proxy would drop what a load balancer still sends
+            httpGet: {path: "/readyz?serving", port: admin}
             periodSeconds: 2
             timeoutSeconds: 5
           resources:

@@ -37,7 +37,6 @@ spec:
   serviceName: safekeeper
   replicas: 3
   podManagementPolicy: Parallel           # one that is broken keeps no other from starting
-  minReadySeconds: 30                     # for DNS caches; /readyz waits for the running computes
   selector:
     matchLabels: {app: safekeeper}
   template:
@@ -95,6 +94,7 @@ spec:
             failureThreshold: 6
           readinessProbe:                 # a stopped timeline or a failing store shows only in /healthz
             httpGet: {path: /readyz, port: admin}
+            initialDelaySeconds: 30       # for DNS caches; /readyz waits for the running computes
             periodSeconds: 2
             timeoutSeconds: 5
           resources:

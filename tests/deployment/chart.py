@@ -149,14 +149,23 @@ class Chart(unittest.TestCase):
     def test_gateways_wait_for_a_load_balancer(self):
         service = {"gateway.service.type": "LoadBalancer", "gateway.service.healthCheckFrom": ["10.0.1.0/24"]}
         own = {"gateway.noticeSeconds": 0, "gateway.minReadySeconds": 5, "gateway.service.externalTrafficPolicy": "Cluster"}
-        for values, notice, ready, policy in [({}, "150s", 120, "Local"), (own, "0s", 5, "Cluster")]:
+        own["gateway.replicas"] = 2
+        for values, notice, ready, policy, replicas in [({}, "150s", 120, "Local", 3), (own, "0s", 5, "Cluster", 2)]:
             chart = resources(helm(service | values))
             spec = stateful_sets(chart)["gateway"]
-            self.assertIn({"name": "LAKEBED_STOP_NOTICE", "value": notice}, spec["template"]["spec"]["containers"][0]["env"])
-            self.assertEqual(spec["minReadySeconds"], ready)
+            (container,) = spec["template"]["spec"]["containers"]
+            self.assertIn({"name": "LAKEBED_STOP_NOTICE", "value": notice}, container["env"])
+            self.assertEqual(container["readinessProbe"]["httpGet"]["path"], "/readyz?serving")
+            self.assertEqual((spec["minReadySeconds"], spec["replicas"]), (ready, replicas))
             self.assertEqual(chart["Service/postgres"]["spec"]["externalTrafficPolicy"], policy)
             rule = {"from": [{"ipBlock": {"cidr": "10.0.1.0/24"}}], "ports": [{"port": 7104}]}
             self.assertIn(rule, chart["NetworkPolicy/lakebed"]["spec"]["ingress"])
+
+    def test_pauses_hold_where_min_ready_seconds_is_ignored(self):
+        sets = stateful_sets(resources(helm({})))
+        for role, pause in {"controller": 10, "safekeeper": 30, "agent": 30}.items():
+            (container,) = sets[role]["template"]["spec"]["containers"]
+            self.assertEqual(container["readinessProbe"]["initialDelaySeconds"], pause, role)
 
     def test_a_change_restarts_only_its_role(self):
         before = stateful_sets(resources(helm({})))

@@ -230,6 +230,11 @@ impl Process {
         http::answer(&self.admin, "/readyz")
     }
 
+    /// Whether its `/readyz?serving` passes.
+    pub fn is_serving(&self) -> bool {
+        http::answer(&self.admin, "/readyz?serving").0 == 200
+    }
+
     /// Status code and body of what a `PUT` at a path of its admin page answers.
     pub fn put(&self, path: &str, body: &str) -> (u16, String) {
         http::put(&self.admin, path, body)

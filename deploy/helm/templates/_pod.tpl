@@ -85,7 +85,13 @@ containers:
       - secretRef: {name: lake-storage, optional: true}
     {{- end }}
     livenessProbe: {httpGet: {path: /livez, port: admin}, periodSeconds: 10, timeoutSeconds: 10, failureThreshold: 6}
-    readinessProbe: {httpGet: {path: /readyz, port: admin}, periodSeconds: 2, timeoutSeconds: 5}
+    readinessProbe:
+      httpGet: {path: "/readyz{{ .facts.readyQuery }}", port: admin}
+      {{- with .facts.readyDelay }}
+      initialDelaySeconds: {{ . }}
+      {{- end }}
+      periodSeconds: 2
+      timeoutSeconds: 5
     ports:
       {{- with .facts.port }}
       - {name: {{ .name }}, containerPort: {{ .number }}}

@@ -2,7 +2,7 @@
 {{- $lastStage := dig .Values.rollOut "stage" 4 $roles | int }}
 {{- range $role, $facts := $roles }}
 {{- $values := get $.Values $role }}
-{{- $replicas := $values.replicas | default 3 | int }}
+{{- $replicas := $values.replicas | default $facts.replicas | default 3 | int }}
 {{- if ne $role "lake" }}
 ---
 apiVersion: policy/v1

@@ -117,10 +117,14 @@ pub async fn run(args: GatewayArgs) -> anyhow::Result<()> {
     tokio::spawn(gateway.monitor().follow_moves());
     tokio::spawn(gateway.monitor().report_health(addresses));
     let (health, status, ready) = (gateway.monitor(), gateway.monitor(), gateway.monitor());
+    let (serving, is_admitted) = (gateway.monitor(), admission.clone());
     // It stays ready without controllers: a load balancer must not drop every gateway during their outage.
     let source = (move || Health::from(health.problem()), move || status.status())
         .with_readiness(move || Health::from(admission.problem().or_else(|| ready.unready())));
-    let server = gateway.behind_proxies(AdminServer::new(source, registry).with_process(process));
+    let server = AdminServer::new(source, registry)
+        .with_process(process)
+        .with_serving(move || Health::from(is_admitted.problem().or_else(|| serving.not_serving())));
+    let server = gateway.behind_proxies(server);
     let listener = TcpListener::from_std(sockets.admin)?;
     let (address, admin, replaced) = (gateway.address(), listener.local_addr()?, gateway.replaced());
     let on_ready = move || {

@@ -126,6 +126,8 @@ struct Shared {
     scrapes: Arc<Semaphore>,
     /// The last reason that `/readyz` has withheld and logged.
     withheld: Mutex<String>,
+    /// See [`AdminServer::with_serving`].
+    serving: Option<Box<dyn Fn() -> Health + Send + Sync>>,
 }
 
 type Sampler = dyn Fn(&mut Samples) + Send + Sync;
@@ -164,6 +166,7 @@ impl AdminServer {
                 samplers: Vec::new(),
                 scrapes: Arc::new(Semaphore::new(MAX_SCRAPES)),
                 withheld: Mutex::default(),
+                serving: None,
             },
             more: Router::new(),
             guarded: Router::new(),
@@ -174,6 +177,12 @@ impl AdminServer {
     /// Says what there is to measure in this process.
     pub fn with_process(mut self, process: Process) -> AdminServer {
         self.shared.process = process;
+        self
+    }
+
+    /// Answers `/readyz?serving`, for a daemon that still takes traffic after it has announced its stop.
+    pub fn with_serving(mut self, serving: impl Fn() -> Health + Send + Sync + 'static) -> AdminServer {
+        self.shared.serving = Some(Box::new(serving));
         self
     }
 
@@ -275,7 +284,11 @@ fn reports(shared: &Arc<Shared>) -> Router {
 }
 
 async fn readyz(State(shared): State<Arc<Shared>>, request: Parts) -> Response {
-    let mut readiness = shared.source.readiness();
+    let mut readiness = match &shared.serving {
+        // The kubelet may add `=`.
+        Some(serving) if matches!(request.uri.query(), Some("serving" | "serving=")) => serving(),
+        _ => shared.source.readiness(),
+    };
     let has_token = request.headers.contains_key("authorization");
     // The reason can have addresses and TLS errors. A probe without credentials is no refusal to be logged.
     if let (Health::Unavailable(reason), Some(ConnectInfo(Client(peer)))) =

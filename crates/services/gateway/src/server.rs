@@ -531,7 +531,16 @@ impl Monitor {
 
     /// Why other gateways should get the clients.
     pub fn unready(&self) -> Option<String> {
-        if self.0.departure.announced.is_cancelled() {
+        self.unready_after(&self.0.departure.announced)
+    }
+
+    /// As [`Monitor::unready`], but without the notice of a stop, during which it still accepts logins.
+    pub fn not_serving(&self) -> Option<String> {
+        self.unready_after(&self.0.departure.closing)
+    }
+
+    fn unready_after(&self, stage: &CancellationToken) -> Option<String> {
+        if stage.is_cancelled() {
             return Some("it is stopping".to_owned());
         }
         let address = lock(&self.0.environment.avoided).first()?.clone();

@@ -245,10 +245,23 @@ fn sessions_outlast_reloads_and_their_agent() {
     third.resume();
     wait_until("/readyz to fail", || third.readiness().0 == 503);
     assert_eq!(idle.responses(), STOPPING);
+    assert!(!third.is_serving());
     assert_has(&open(&cluster, HEADER, "acme-main").responses(), "[57P03");
     assert_eq!(busy.query("commit"), "C Z");
     assert_eq!(busy.responses(), STOPPING);
     assert_eq!(parked.responses(), STOPPING);
     drop((idle, busy, parked));
     assert!({ third }.wait().success());
+
+    let config = format!("--config={}", cluster.path("g1.toml").display());
+    let arguments = ["gateway".into(), "--drain-on-stop=1h".into(), config];
+    let fourth = Process::start("fourth", &arguments, &cluster.path("fourth"));
+    wait_until("/readyz to pass", || fourth.readiness().0 == 200);
+    fourth.signal_host(rustix::process::Signal::TERM);
+    wait_until("/readyz to fail", || fourth.readiness().0 == 503);
+    assert!(fourth.is_serving(), "during its notice");
+    assert_eq!(
+        log_in(&cluster, HEADER, "acme-main").query("select 1"),
+        "T (1) C Z"
+    );
 }
