@@ -9,6 +9,7 @@
 //! * A wait for a pageserver ends with an [`interrupt`] of Postgres, such as a query cancel.
 //! * Writes slow down while the disk is nearly full ([`backpressure`]).
 //! * A statement fails if it would grow the database or the local files beyond their [`limits`].
+//! * Clients get results only while the [`read_lease`] holds.
 //! * A read [`replica`] publishes no WAL and cannot be promoted.
 //! * The [`programs`] that Postgres executes cannot open managed files.
 //! * Everything else goes through untouched, and without `LAKEBED_SHM` in the environment everything does.
@@ -37,6 +38,7 @@ pub(crate) mod names;
 mod patience;
 pub(crate) mod place;
 pub(crate) mod programs;
+pub(crate) mod read_lease;
 mod replica;
 pub(crate) mod socket;
 pub(crate) mod status;

@@ -91,6 +91,14 @@ fn begin() {
 }
 
 unsafe extern "C" fn put_message(kind: u8, body: *const u8, len: usize) -> c_int {
+    let body = match len {
+        0 => &[],
+        // SAFETY: the body has `len` bytes, and is null only if it is empty.
+        _ => unsafe { slice::from_raw_parts(body, len) },
+    };
+    if !crate::files::read_lease::admit(kind, body) {
+        return 0;
+    }
     crate::files::watchdog::check_acknowledgement(kind);
     if kind == b'R' {
         late_defaults::save_inherited();
@@ -101,34 +109,26 @@ unsafe extern "C" fn put_message(kind: u8, body: *const u8, len: usize) -> c_int
     check_parse(kind);
     workers::outgoing(kind);
     input::outgoing(kind);
-    // SAFETY: the body has `len` bytes, and is null only if it is empty.
-    unsafe {
-        let body = if len == 0 {
-            &[]
-        } else {
-            slice::from_raw_parts(body, len)
-        };
-        let Some(body) = (if has_begun() {
-            Some(body)
-        } else {
-            access::outgoing(kind, body)
-        }) else {
-            return 0;
-        };
-        literals::outgoing(kind, body);
-        cached_values::outgoing(kind, body);
-        let Some((kind, body)) = statements::outgoing(kind, body) else {
-            return 0;
-        };
-        let body = pool::outgoing(kind, outdated::outgoing(kind, body));
-        if kind == b'Z' {
-            pool::note_status(body);
-        }
-        if kind == b'Z' && body == b"I" {
-            pins::withdraw();
-        }
-        send(kind, body)
+    let Some(body) = (if has_begun() {
+        Some(body)
+    } else {
+        access::outgoing(kind, body)
+    }) else {
+        return 0;
+    };
+    literals::outgoing(kind, body);
+    cached_values::outgoing(kind, body);
+    let Some((kind, body)) = statements::outgoing(kind, body) else {
+        return 0;
+    };
+    let body = pool::outgoing(kind, outdated::outgoing(kind, body));
+    if kind == b'Z' {
+        pool::note_status(body);
     }
+    if kind == b'Z' && body == b"I" {
+        pins::withdraw();
+    }
+    send(kind, body)
 }
 
 fn send(kind: u8, body: &[u8]) -> c_int {

@@ -11,8 +11,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-# The quorum lease, and time for the sidecar to stop Postgres.
-STALE_SECONDS = 10 + 2
 # These faults may delay the clients of main, but must give them no error.
 KEEP_SESSIONS = re.compile(r"start|(drain|handover|move)-.*|.*-(controller|safekeeper|pageserver|store|warmer)")
 JUDGED_SECONDS = 1800
@@ -83,13 +81,7 @@ def first_beyond(events: list[Event], writer: str) -> dict[int, Event]:
     return first
 
 
-def may_miss(read: Event, write: Event, faults: list[Fault]) -> bool:
-    """A former primary serves reads until its lease ends, which it cannot notice while its host is frozen."""
-    frozen = sum(max(0, min(read.start, it.healed) - max(write.end, it.began)) for it in faults if it.kind == "freeze-host")
-    return read.action == "read" and read.compute < write.compute and read.start - write.end - frozen <= STALE_SECONDS
-
-
-def check_counter(writer: str, ledger: list[int], events: list[Event], faults: list[Fault]) -> Violations:
+def check_counter(writer: str, ledger: list[int], events: list[Event]) -> Violations:
     """The events are those of one timeline, in the order of their ends."""
     attempts = [event for event in events if event.action == "write" and event.client == writer]
     foreign = set(ledger) - {event.token for event in attempts}
@@ -115,11 +107,11 @@ def check_counter(writer: str, ledger: list[int], events: list[Event], faults: l
         if read.in_recovery:
             if n in logged and logged[n].lsn <= read.lsn:
                 yield "replica misses a replayed commit", (writer, read, logged[n])
-        elif n in acknowledged and acknowledged[n].end < read.start and not may_miss(read, acknowledged[n], faults):
+        elif n in acknowledged and acknowledged[n].end < read.start:
             yield f"stale {read.action}", (read, acknowledged[n])
 
 
-def check_data(events: list[Event], faults: list[Fault]) -> Violations:
+def check_data(events: list[Event]) -> Violations:
     timelines: dict[str, list[Event]] = defaultdict(list)
     for event in events:
         timelines[event.timeline].append(event)
@@ -134,7 +126,7 @@ def check_data(events: list[Event], faults: list[Fault]) -> Violations:
         history = sorted(timelines[name], key=lambda event: event.end)
         if ledgers := succeeded(history, "ledger"):
             for writer, ledger in ledgers[-1].state.items():
-                yield from check_counter(writer, ledger, history, faults)
+                yield from check_counter(writer, ledger, history)
         else:
             yield "no final ledger", name
     for read in succeeded(events, "read"):
@@ -164,7 +156,7 @@ def is_expected(failed: Event, faults: list[Fault]) -> bool:
 
 
 def check(events: list[Event], faults: list[Fault], clients: list[str]) -> Violations:
-    yield from check_data(events, faults)
+    yield from check_data(events)
     yield from ((f"unexpected error: {event.error}", event) for event in events if event.error and not is_expected(event, faults))
     for fault in faults:
         if waiting := stalled(events, clients, fault.healed, fault.recovered):
@@ -236,9 +228,7 @@ def self_test() -> None:
     expect("read has a later commit", read(1.6, 2))
     expect("stale read", read(5, 1))
     expect("stale read", read(5, 1, compute=3))
-    expect("", read(5, 1, compute=1))
-    expect("stale read", read(31, 1, compute=1))
-    expect("", read(31, 1, compute=1), fault="freeze-host")
+    expect("stale read", read(5, 1, compute=1))
     expect("session went back", replica(5, 2, 0), replica(6, 1, 0))
     expect("replica misses a replayed commit", replica(5, 1, 20))
     expect("wrong kind of compute", replace(read(5, 2), client="replica"))

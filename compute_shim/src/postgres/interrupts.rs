@@ -80,6 +80,11 @@ pub(crate) fn is_pending() -> bool {
             || TransactionTimeoutPending.find().is_some_and(is_set) && is_set(*TransactionTimeout))
 }
 
+/// Whether the session will end at its next check for interrupts.
+pub(crate) fn is_terminated() -> bool {
+    ProcDiePending.load(Relaxed) != 0
+}
+
 /// The lightweight locks of this process, each of which holds interrupts once. Zero in minor releases that do not list them.
 pub(crate) fn locks_held() -> u32 {
     unsafe extern "C" fn count(_lock: Opaque, _mode: c_int, total: Opaque) {

@@ -4,6 +4,8 @@ use std::time::Instant;
 
 use lakebed_pgtest::{Installation, wait_until};
 use lakebed_tests::{Compute, Shape, Tier};
+use postgres::Client;
+use postgres::error::SqlState;
 
 use crate::load::{Load, check, prepare, wait_for_end};
 
@@ -71,6 +73,68 @@ fn a_compute_that_slept_through_its_fencing_acknowledges_nothing_more() {
     let after: Vec<u64> = records.iter().map(|record| record.acknowledged).collect();
     println!("acknowledged before it woke {acknowledged:?}, in the end {after:?}");
     check(&second, &records);
+    second.stop();
+}
+
+/// Repeats a query until its rows are held back for so long that it times out.
+fn await_hold(session: &mut Client) {
+    wait_until("rows to be held", || {
+        let code = session
+            .simple_query("table t")
+            .err()
+            .map(|error| error.code().cloned());
+        code.inspect(|code| assert_eq!(*code, Some(SqlState::QUERY_CANCELED)))
+            .is_some()
+    });
+}
+
+#[test]
+fn a_compute_without_a_quorum_holds_results_until_it_has_one() {
+    let tier = Tier::start(&Shape::default());
+    let mut first = tier.compute("main", "first");
+    first.sql(&["create table t as select 'old' as v"]);
+    let [mut probe, mut rows, mut tag, mut error] = [(); 4].map(|()| first.connection());
+    probe
+        .batch_execute("set statement_timeout = '1s'; table t")
+        .unwrap();
+    let value = |session: &mut Client| {
+        session
+            .query_one("table t", &[])
+            .map(|row| row.get::<_, String>(0))
+    };
+    let deleted = |session: &mut Client| session.execute("delete from t where v = 'new'", &[]);
+    let missing = |session: &mut Client| session.batch_execute("table u").unwrap_err().code().cloned();
+
+    let safekeepers = tier.names("safekeeper");
+    safekeepers[1..].iter().for_each(|name| tier.pause_role(name));
+    await_hold(&mut probe);
+    std::thread::scope(|scope| {
+        let rows = scope.spawn(|| value(&mut rows));
+        let (tag, error) = (
+            scope.spawn(|| deleted(&mut tag)),
+            scope.spawn(|| missing(&mut error)),
+        );
+        await_hold(&mut probe);
+        let finished = [rows.is_finished(), tag.is_finished(), error.is_finished()];
+        safekeepers[1..].iter().for_each(|name| tier.resume_role(name));
+        assert_eq!(finished, [false; 3]);
+        assert_eq!(rows.join().unwrap().unwrap(), "old");
+        assert_eq!(tag.join().unwrap().unwrap(), 0);
+        assert_eq!(error.join().unwrap(), Some(SqlState::UNDEFINED_TABLE));
+    });
+
+    // Postgres itself keeps the time, so a sidecar that cannot tell it changes nothing.
+    first.sidecar.pause();
+    await_hold(&mut probe);
+    let second = tier.compute("main", "second");
+    second.sql(&["update t set v = 'new'"]);
+    std::thread::scope(|scope| {
+        let rows = scope.spawn(|| value(&mut rows));
+        await_hold(&mut probe);
+        first.sidecar.resume();
+        rows.join().unwrap().expect_err("the old row");
+    });
+    assert!(!first.sidecar.wait().success());
     second.stop();
 }
 

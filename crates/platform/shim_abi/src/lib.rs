@@ -33,6 +33,7 @@ pub mod message;
 pub mod path;
 pub mod quota;
 pub mod read_ahead;
+pub mod read_lease;
 pub mod region;
 pub mod ring;
 pub mod slots;
@@ -47,7 +48,7 @@ pub use index::GetMemory;
 /// First eight bytes of the shared region and of each connection.
 pub const MAGIC: u64 = u64::from_le_bytes(*b"lakebed\x01");
 /// Raised with every change of layout or message.
-pub const VERSION: u32 = 12;
+pub const VERSION: u32 = 13;
 
 /// Path of the shared region's file.
 pub const ENV_SHM: &str = "LAKEBED_SHM";

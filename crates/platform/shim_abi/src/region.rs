@@ -23,6 +23,7 @@ pub use crate::compat::SlotHeader;
 use crate::holes::Holes;
 use crate::mailbox::{MAILBOXES, Mailbox};
 use crate::quota::Quotas;
+use crate::read_lease::ReadLease;
 use crate::ring::WalEntry;
 use crate::slots::{self, SlotTable};
 use crate::stop_reason::StopReason;
@@ -83,6 +84,8 @@ pub struct Control {
     pub quotas: Quotas,
     /// Which pages enter the local files.
     pub admission: Admission,
+    /// Set by the sidecar of a primary.
+    pub read_lease: ReadLease,
 }
 
 /// Positions of the WAL ring; see [`crate::ring`].

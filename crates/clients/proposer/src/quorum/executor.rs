@@ -17,6 +17,7 @@ use tokio::sync::watch;
 use super::link::LinkEvent;
 use super::links::Links;
 use super::members::{Members, Reconfiguration};
+use super::read_lease::{self, ReadLease};
 use super::read_wal::WalRead;
 use super::rpcs::{Reply, Rpcs, Status};
 use super::spare::Spare;
@@ -52,6 +53,11 @@ pub(super) struct Executor {
     links: Links,
     rpcs: Rpcs,
     reconfiguration: Reconfiguration,
+    read_lease: ReadLease,
+    /// The read lease's clock at the last [`Executor::resume`].
+    resumed_ms: u64,
+    /// The lapse of the read lease has been logged.
+    has_lapsed: bool,
     spare: Spare,
     heartbeats: HeartbeatDelay,
     slice: TimeSlice,
@@ -62,6 +68,7 @@ pub(super) struct Executor {
 impl Executor {
     /// Connects to the safekeepers, which begins the election.
     pub(super) fn start(context: Context, proposer: Proposer, mut links: Links, rpcs: Rpcs) -> Executor {
+        let resumed_ms = read_lease::now_ms();
         links.reconcile(&context.members.current().addresses);
         let mut executor = Executor {
             context,
@@ -69,6 +76,9 @@ impl Executor {
             links,
             rpcs,
             reconfiguration: Reconfiguration::default(),
+            read_lease: ReadLease::new(resumed_ms),
+            resumed_ms,
+            has_lapsed: false,
             spare: Spare::new(Instant::now()),
             heartbeats: HeartbeatDelay::default(),
             slice: TimeSlice::new(Instant::now()),
@@ -106,6 +116,7 @@ impl Executor {
     pub(super) fn resume(&mut self, now_ms: u64) {
         self.slice.begin(Instant::now());
         self.proposer.clock(now_ms);
+        self.resumed_ms = read_lease::now_ms();
     }
 
     pub(super) fn on_link_event(&mut self, event: LinkEvent) {
@@ -113,8 +124,47 @@ impl Executor {
             self.saw_ingest_lag |= lsn < self.proposer.commit();
             self.context.acks.ingested(node, lsn, self.proposer.commit());
         };
-        if let Some(input) = self.links.on_event(event, ingested) {
-            self.step(input);
+        let Some(input) = self.links.on_event(event, ingested) else {
+            return;
+        };
+        // First, because the step may release commits, whose acknowledgements need the read lease.
+        if let Input::Received { from, msg } = &input
+            && self.is_own(msg.term)
+        {
+            self.read_lease.on_response(*from, self.resumed_ms);
+            self.publish_read_lease();
+        }
+        self.step(input);
+    }
+
+    fn is_own(&self, term: Term) -> bool {
+        self.proposer.term() == Some(term) && !self.proposer.is_stopped()
+    }
+
+    fn publish_read_lease(&self) {
+        let end_ms = self.read_lease.end_ms(self.proposer.membership());
+        self.context.acks.read_lease(end_ms);
+    }
+
+    /// The members whose status would renew a lease.
+    fn overdue(&self) -> Vec<NodeId> {
+        let membership = self.proposer.membership();
+        let members = membership
+            .old
+            .iter()
+            .chain(membership.new.iter().flatten())
+            .copied();
+        let is_due = |node: &NodeId| self.read_lease.needs_renewal(*node, self.resumed_ms);
+        members.filter(is_due).chain(self.proposer.silent()).collect()
+    }
+
+    fn log_read_lease(&mut self) {
+        let has_lapsed = self.proposer.commit().is_valid()
+            && self.read_lease.end_ms(self.proposer.membership()) <= self.resumed_ms;
+        match (std::mem::replace(&mut self.has_lapsed, has_lapsed), has_lapsed) {
+            (false, true) => tracing::warn!("no quorum of safekeepers responds; clients wait until one does"),
+            (true, false) => tracing::info!("a quorum of safekeepers responds again"),
+            _ => {}
         }
     }
 
@@ -178,7 +228,10 @@ impl Executor {
                 self.poll_membership();
             }
             Command::ElectionLost(term) => self.outcome = Some(Outcome::Retry(term)),
-            Command::Fenced(term) => self.outcome = Some(Outcome::Lost(Lost::Fenced(term))),
+            Command::Fenced(term) => {
+                self.context.acks.read_lease(0);
+                self.outcome = Some(Outcome::Lost(Lost::Fenced(term)));
+            }
             Command::LeaseExpired => self.outcome = Some(Outcome::Lost(Lost::LeaseExpired)),
         }
         None
@@ -232,9 +285,10 @@ impl Executor {
         self.review_spare();
         self.report_reconfiguration();
         self.poll_membership();
-        for node in self.proposer.silent() {
+        for node in self.overdue() {
             self.rpcs.request_status(node, &self.links);
         }
+        self.log_read_lease();
         self.publish();
     }
 
@@ -248,7 +302,7 @@ impl Executor {
         members.new.is_none()
             && self.context.members.current().joining.is_none()
             && members.old.iter().all(is_current)
-            && self.proposer.silent().next().is_none()
+            && self.overdue().is_empty()
     }
 
     /// Whether a pageserver has lagged since the last call.
@@ -256,7 +310,7 @@ impl Executor {
         std::mem::take(&mut self.saw_ingest_lag)
     }
 
-    /// See [`Committed::wind_down`]. The lease only limits stale reads; a commit still needs a quorum in this term.
+    /// See [`Committed::wind_down`]. A commit still needs a quorum in this term, and so does the read lease.
     fn excuse_restarting(&mut self) {
         if self.proposer.has_lease(|_| false) {
             return;
@@ -299,23 +353,24 @@ impl Executor {
         match reply {
             Reply::Wal(read, bytes) => self.step(read.result(bytes)),
             Reply::Status(node, status) => {
-                self.rpcs.status_received(node);
-                if let Some(status) = status {
-                    self.on_status(node, status);
+                if let (Some(requested_ms), Some(status)) = (self.rpcs.status_received(node), status) {
+                    self.on_status(node, status, requested_ms);
                 }
             }
         }
     }
 
-    fn on_status(&mut self, from: NodeId, status: Status) {
+    fn on_status(&mut self, from: NodeId, status: Status, requested_ms: u64) {
         let (generation, term) = (status.membership.generation, status.term);
-        if status.is_active {
-            if self.proposer.silent().any(|silent| silent == from) {
-                tracing::warn!(
-                    safekeeper = from.0,
-                    "safekeeper is connected but does not acknowledge WAL; check its disk and load"
-                );
-            }
+        if status.is_active && self.is_own(term) {
+            self.read_lease.confirm(from, requested_ms);
+            self.publish_read_lease();
+        }
+        if status.is_active && self.proposer.silent().any(|silent| silent == from) {
+            tracing::warn!(
+                safekeeper = from.0,
+                "safekeeper is connected but does not acknowledge WAL; check its disk and load"
+            );
             self.step(Input::Alive {
                 from,
                 generation,

@@ -17,6 +17,7 @@ mod link;
 mod links;
 mod members;
 mod outbox;
+mod read_lease;
 pub mod read_wal;
 mod rpcs;
 mod spare;
@@ -42,6 +43,7 @@ pub use handover::{Taken, Written, written};
 use links::Links;
 pub(crate) use members::replace;
 pub use members::{Members, Safekeepers};
+pub use read_lease::DURATION_MS as READ_LEASE_MS;
 use rpcs::{Reply, Rpcs};
 use timers::{IdleTick, TICK, idle_tick};
 
@@ -126,6 +128,9 @@ pub trait Committed: std::fmt::Debug + Send + Sync {
     /// Of what is committed up to `commit`, the pageservers that this safekeeper feeds have everything below `upto`. Told several
     /// times a second while there is WAL.
     fn ingested(&self, _by: NodeId, _upto: Lsn, _commit: Lsn) {}
+
+    /// No successor is expected before `end_ms` of `CLOCK_BOOTTIME`: [`READ_LEASE_MS`] after a quorum last responded.
+    fn read_lease(&self, _end_ms: u64) {}
 
     /// The lease has expired, but only because safekeepers were shut down. A writer that returns true must stop serving
     /// clients now and for good. It keeps its term for up to [`RESTART_TIMEOUT`], to commit its last WAL when they return.

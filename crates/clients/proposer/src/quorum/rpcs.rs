@@ -1,6 +1,6 @@
 //! gRPC calls to safekeepers, outside the WAL streams. Each runs in a task that sends a [`Reply`] to the driver.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -36,7 +36,8 @@ pub(super) struct Status {
 #[derive(Debug)]
 pub(super) struct Rpcs {
     branch: Branch,
-    status_pending: BTreeSet<NodeId>,
+    /// When each was requested, on the read lease's clock.
+    status_pending: BTreeMap<NodeId, u64>,
     tasks: JoinSet<()>,
     replies: mpsc::Sender<Reply>,
     /// The driver's. The WAL thread starts calls too, and has no runtime.
@@ -47,7 +48,7 @@ impl Rpcs {
     pub(super) fn new(branch: Branch, replies: mpsc::Sender<Reply>) -> Rpcs {
         Rpcs {
             branch,
-            status_pending: BTreeSet::new(),
+            status_pending: BTreeMap::new(),
             tasks: JoinSet::new(),
             replies,
             runtime: Handle::current(),
@@ -75,8 +76,9 @@ impl Rpcs {
     /// Does nothing if the safekeeper is disconnected or a request is pending.
     pub(super) fn request_status(&mut self, node: NodeId, links: &Links) {
         if let Some(mut client) = links.client(node)
-            && self.status_pending.insert(node)
+            && !self.status_pending.contains_key(&node)
         {
+            self.status_pending.insert(node, super::read_lease::now_ms());
             let request = convert::timeline_ref(self.branch.tenant, self.branch.timeline);
             let status = async move {
                 let response = tokio::time::timeout(STATUS_TIMEOUT, client.get_timeline_status(request));
@@ -91,8 +93,9 @@ impl Rpcs {
         }
     }
 
-    pub(super) fn status_received(&mut self, node: NodeId) {
-        self.status_pending.remove(&node);
+    /// Returns when it was requested.
+    pub(super) fn status_received(&mut self, node: NodeId) -> Option<u64> {
+        self.status_pending.remove(&node)
     }
 
     fn spawn(&mut self, call: impl Future<Output = Reply> + Send + 'static) {

@@ -30,6 +30,7 @@ struct State {
 impl Acks {
     /// None yet.
     pub fn new(region: Region, pace: Arc<Pace>) -> Acks {
+        region.control().read_lease.set_end(0);
         Acks {
             region,
             pace,
@@ -79,6 +80,10 @@ impl Committed for Acks {
         if let Some((sequence, end)) = acked {
             self.release(sequence, end);
         }
+    }
+
+    fn read_lease(&self, end_ms: u64) {
+        self.region.control().read_lease.set_end(end_ms);
     }
 
     fn wind_down(&self) -> bool {

@@ -19,6 +19,9 @@ use crate::in_use::Members;
 use crate::nodes::Nodes;
 use crate::service::{AgentCalls, Log, setting_checks};
 
+// A primary must have stopped serving when its takeover begins.
+const _: () = assert!(lakebed_proposer::quorum::READ_LEASE_MS as u128 <= SILENCE.as_millis());
+
 const INTERVAL: Duration = Duration::from_millis(200);
 /// Agents get their orders once in this many rounds.
 const ROUNDS_PER_ORDER: u32 = 5;
