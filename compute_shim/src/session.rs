@@ -96,10 +96,10 @@ unsafe extern "C" fn put_message(kind: u8, body: *const u8, len: usize) -> c_int
         // SAFETY: the body has `len` bytes, and is null only if it is empty.
         _ => unsafe { slice::from_raw_parts(body, len) },
     };
+    crate::files::watchdog::check_acknowledgement(kind);
     if !crate::files::read_lease::admit(kind, body) {
         return 0;
     }
-    crate::files::watchdog::check_acknowledgement(kind);
     if kind == b'R' {
         late_defaults::save_inherited();
     }

@@ -7,15 +7,17 @@ use core::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use lakebed_shim_abi::backpressure::PAUSE;
 
+use crate::files::socket::clock_us;
 use crate::files::{attachment, death, interrupt};
 use crate::postgres::interrupts::{self, Holds};
+use crate::postgres::process;
 
 /// The previous message was a row, so the next one belongs to the same statement.
 static IS_IN_ROWS: AtomicBool = AtomicBool::new(false);
 /// A message was dropped, so the client must get nothing more but the reason.
 static IS_ENDING: AtomicBool = AtomicBool::new(false);
 
-/// Waits until a message may go to the client. Returns false if it must be dropped, because the session is being terminated.
+/// Waits until a message may go to the client. Returns false if it must be dropped, because the session is ending.
 pub(crate) fn admit(kind: u8, body: &[u8]) -> bool {
     let is_row = matches!(kind, b'D' | b'd');
     let follows_row = IS_IN_ROWS.load(Relaxed);
@@ -40,11 +42,15 @@ fn wait(is_row: bool) {
     let Some(region) = attachment::region() else {
         return;
     };
-    while !region.control().read_lease.holds(now_ms) {
+    while !region
+        .control()
+        .read_lease
+        .holds(|| clock_us(libc::CLOCK_BOOTTIME) / 1000)
+    {
         if is_row && interrupt::in_transaction() && Holds::current() == Holds::NONE {
             interrupt::raise();
         }
-        if interrupts::is_terminated() {
+        if interrupts::is_terminated() || client_has_left() {
             return IS_ENDING.store(true, Relaxed);
         }
         std::thread::sleep(PAUSE);
@@ -58,12 +64,15 @@ fn is_interruption(body: &[u8]) -> bool {
         .any(|field| field.starts_with(b"C57") || matches!(field, b"VFATAL" | b"VPANIC"))
 }
 
-fn now_ms() -> u64 {
-    let mut now = libc::timespec {
-        tv_sec: 0,
-        tv_nsec: 0,
-    };
-    // SAFETY: a valid structure.
-    unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &raw mut now) };
-    now.tv_sec as u64 * 1000 + now.tv_nsec as u64 / 1_000_000
+/// Clients that give up and connect again would otherwise use up the connections.
+fn client_has_left() -> bool {
+    process::client_socket().is_some_and(|fd| {
+        let mut socket = libc::pollfd {
+            fd,
+            events: libc::POLLRDHUP,
+            revents: 0,
+        };
+        // SAFETY: one valid structure.
+        unsafe { libc::poll(&raw mut socket, 1, 0) > 0 }
+    })
 }

@@ -211,12 +211,16 @@ fn interrupted_or_end() {
 
 /// Microseconds of the monotonic clock.
 pub(crate) fn now_us() -> u64 {
+    clock_us(libc::CLOCK_MONOTONIC)
+}
+
+pub(crate) fn clock_us(clock: libc::clockid_t) -> u64 {
     let mut now = libc::timespec {
         tv_sec: 0,
         tv_nsec: 0,
     };
     // SAFETY: a valid structure.
-    unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC, &raw mut now) };
+    unsafe { libc::clock_gettime(clock, &raw mut now) };
     now.tv_sec as u64 * 1_000_000 + now.tv_nsec as u64 / 1000
 }
 

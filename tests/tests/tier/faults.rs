@@ -180,14 +180,15 @@ fn a_killed_sidecar_takes_its_postgres_along() {
         .batch_execute("begin; select 1")
         .expect("a transaction");
     let asleep = spawn(&compute, "select pg_sleep(3600)");
+    wait_until("a session to sleep", || {
+        compute.sql(&["select count(*) from pg_stat_activity where wait_event = 'PgSleep'"]) == "1"
+    });
     let load = Load::start(&compute);
     tier.kill_role("safekeeper-1");
     tier.kill_role("safekeeper-2");
     let flushing = spawn(&compute, "create table waits (n int)");
-    wait_until("sessions to wait for a quorum and to sleep", || {
-        let waits = "select count(*) filter (where wait_event = 'PgSleep') > 0, \
-                     count(*) filter (where wait_event = 'WALSync') > 0 from pg_stat_activity";
-        compute.sql(&[waits]) == "t|t"
+    wait_until("sessions to wait for a quorum", || {
+        compute.sidecar.log().contains("clients wait until one does")
     });
     let processes = compute.processes();
     assert!(

@@ -75,32 +75,36 @@ impl Part {
             Part::Postmaster => signal(&postmaster, Signal::STOP),
             Part::Sidecar => signal(&parent(&postmaster), Signal::STOP),
             Part::WalFlush => {
-                let writers = [connect(url), connect(url)];
-                let mut flusher = || {
-                    value(
-                        &mut client,
-                        "select pid from pg_stat_activity where wait_event ilike 'WALSync'",
-                    )
-                };
-                while_paused(cluster, "s", || {
-                    for mut writer in writers {
-                        thread::spawn(move || writer.batch_execute("select lo_create(0)"));
-                    }
-                    wait_until("a flush to be frozen", || {
-                        let pid = flusher();
-                        if pid.is_empty() {
-                            return false;
+                client.batch_execute("set statement_timeout = '1s'").unwrap();
+                wait_until("a flush to be frozen", || {
+                    let (writers, mut is_frozen) = ([connect(url), connect(url)], false);
+                    while_paused(cluster, "s", || {
+                        for mut writer in writers {
+                            thread::spawn(move || writer.batch_execute("select lo_create(0)"));
                         }
-                        signal(&pid, Signal::STOP);
-                        // Its acknowledgement may have been under way.
-                        let holds_lock = flusher() == pid;
-                        if !holds_lock {
-                            signal(&pid, Signal::CONT);
-                        }
-                        holds_lock
+                        is_frozen = freeze_flusher(&mut client).is_ok();
                     });
+                    is_frozen
                 });
             }
+        }
+    }
+}
+
+/// Fails if the compute begins to hold results first, because its safekeepers are paused.
+fn freeze_flusher(client: &mut Client) -> Result<(), postgres::Error> {
+    let query = "select max(pid)::text from pg_stat_activity where wait_event ilike 'WALSync'";
+    let mut flusher = || Ok(client.query_one(query, &[])?.get::<_, Option<String>>(0));
+    loop {
+        if let Some(pid) = flusher()? {
+            signal(&pid, Signal::STOP);
+            // Its acknowledgement may have been under way.
+            let again: Result<_, postgres::Error> = flusher();
+            if again.as_ref().is_ok_and(|again| again.as_ref() == Some(&pid)) {
+                return Ok(());
+            }
+            signal(&pid, Signal::CONT);
+            again?;
         }
     }
 }

@@ -148,14 +148,11 @@ impl Executor {
 
     /// The members whose status would renew a lease.
     fn overdue(&self) -> Vec<NodeId> {
-        let membership = self.proposer.membership();
-        let members = membership
-            .old
-            .iter()
-            .chain(membership.new.iter().flatten())
-            .copied();
-        let is_due = |node: &NodeId| self.read_lease.needs_renewal(*node, self.resumed_ms);
-        members.filter(is_due).chain(self.proposer.silent()).collect()
+        let mut nodes = self
+            .read_lease
+            .overdue(self.proposer.membership(), self.resumed_ms);
+        nodes.extend(self.proposer.silent());
+        nodes
     }
 
     fn log_read_lease(&mut self) {
@@ -363,7 +360,7 @@ impl Executor {
     fn on_status(&mut self, from: NodeId, status: Status, requested_ms: u64) {
         let (generation, term) = (status.membership.generation, status.term);
         if status.is_active && self.is_own(term) {
-            self.read_lease.confirm(from, requested_ms);
+            self.read_lease.on_status(from, requested_ms);
             self.publish_read_lease();
         }
         if status.is_active && self.proposer.silent().any(|silent| silent == from) {

@@ -10,8 +10,10 @@ use lakebed_types::NodeId;
 
 /// How long a safekeeper's response counts.
 pub const DURATION_MS: u64 = 1500;
-/// Longer than the interval of an idle writer's heartbeats.
-const RENEWAL_MS: u64 = 1100;
+/// How long its status counts. It is brief, because the controllers may replace a writer whose streams are silent.
+const STATUS_MS: u64 = 500;
+/// The status is requested this long before the end, which an idle writer's heartbeats do not let happen.
+const RENEWAL_MS: u64 = 400;
 /// Responses that waited in a socket have all been read after this long.
 const BACKLOG_MS: u64 = 200;
 
@@ -54,18 +56,24 @@ impl ReadLease {
                 return;
             }
         }
-        self.confirm(node, now_ms);
+        contact.confirmed_ms = contact.confirmed_ms.max(now_ms);
     }
 
-    /// The safekeeper was in this term at `at_ms`, or later.
-    pub(super) fn confirm(&mut self, node: NodeId, at_ms: u64) {
+    /// A response to a request for the status, which needs no disk.
+    pub(super) fn on_status(&mut self, node: NodeId, requested_ms: u64) {
         let contact = self.contacts.entry(node).or_default();
-        contact.confirmed_ms = contact.confirmed_ms.max(at_ms);
+        let equivalent_ms = (requested_ms + STATUS_MS).saturating_sub(DURATION_MS);
+        contact.confirmed_ms = contact.confirmed_ms.max(equivalent_ms);
     }
 
-    /// Whether to request the safekeeper's status, because its stream is slow. It may be waiting for the disk.
-    pub(super) fn needs_renewal(&self, node: NodeId, now_ms: u64) -> bool {
-        now_ms >= self.confirmed_ms(node).max(self.began_ms) + RENEWAL_MS
+    /// The members whose status to request, because the lease is about to end without them.
+    pub(super) fn overdue(&self, membership: &Membership, now_ms: u64) -> Vec<NodeId> {
+        let lasts = |node| self.confirmed_ms(node).max(self.began_ms) + DURATION_MS > now_ms + RENEWAL_MS;
+        if membership.is_quorum(lasts) {
+            return Vec::new();
+        }
+        let members = membership.old.iter().chain(membership.new.iter().flatten());
+        members.copied().filter(|node| !lasts(*node)).collect()
     }
 
     /// Zero until a quorum has responded.
@@ -105,8 +113,9 @@ mod tests {
         lease.on_response(NodeId(2), 11_000);
         assert_eq!(lease.end_ms(&three), 11_600);
         assert_eq!(lease.end_ms(&members(&[1, 2, 3], Some(&[4, 5, 6]))), 0);
-        let renewed = [1, 2, 3].map(|node| lease.needs_renewal(NodeId(node), 11_200));
-        assert_eq!(renewed, [true, false, true]);
+        assert_eq!(lease.overdue(&three, 11_200), [NodeId(1), NodeId(3)]);
+        lease.on_response(NodeId(1), 11_200);
+        assert_eq!(lease.overdue(&three, 11_200), []);
     }
 
     #[test]
@@ -116,9 +125,8 @@ mod tests {
             lease.on_response(NodeId(1), now_ms);
             assert_eq!(lease.end_ms(&one), 11_600, "at {now_ms}");
         }
-        // The late response to a request for the status.
-        lease.confirm(NodeId(1), 11_200);
-        assert_eq!(lease.end_ms(&one), 12_700);
+        lease.on_status(NodeId(1), 11_200);
+        assert_eq!(lease.end_ms(&one), 11_700);
         lease.on_response(NodeId(1), 20_250);
         assert_eq!(lease.end_ms(&one), 21_750);
     }
