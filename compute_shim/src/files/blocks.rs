@@ -118,12 +118,15 @@ fn read_sized<const N: usize>(file: &File, into: &impl Transfer, offset: off_t) 
                 Err(error) => return failed_read(error),
             }
         }
-        let result = local_read::read(file.region, file.fd, into, offset);
+        let (result, waited) = local_read::read(file.region, file.fd, into, offset);
         // Pairs with the evictor: had it punched a hole before our read, its word would be visible now.
         fence(Ordering::SeqCst);
         let unchanged = end == last.min(with_words(file))
             && (first..end).all(|block| load(file, block).bits() == seen[(block - first) as usize]);
         if unchanged {
+            if waited && result == PAGE_SIZE as ssize_t {
+                bypass::after_slow_read(file, into, offset, Word::from_bits(seen[0]));
+            }
             return Ok(result);
         }
         let repeated = &file.region.control().counters.reads_repeated;

@@ -89,7 +89,7 @@ pub(crate) fn write(file: &File, from: &impl Transfer, offset: off_t) -> bool {
     // SAFETY: Postgres's buffer. Other processes may set hints in it, on which the result does not depend.
     let page = &unsafe { page.read() };
     match word.state() {
-        State::Present => shed(file, block, word, page),
+        State::Present => shed(file, block, word, || admission.skips(page, || word)),
         _ => admission.skips(page, || match blocks::load(file, block) {
             // It was stored meanwhile, and this process does not hold it.
             word if word.state() == State::Present => word.next(State::Busy, 0),
@@ -98,8 +98,21 @@ pub(crate) fn write(file: &File, from: &impl Transfer, offset: off_t) -> bool {
     }
 }
 
-/// Removes the outdated page of a present block, if the tier has the new one.
-fn shed(file: &File, block: u32, word: Word, page: &[u8; PAGE_SIZE]) -> bool {
+/// Leaves a page that was read from a slow disk to the pageservers. `word` was its block's throughout the read.
+pub(crate) fn after_slow_read(file: &File, from: &impl Transfer, offset: off_t, word: Word) {
+    let admission = &file.region.control().admission;
+    if admission.sheds()
+        && caller::is_postgres()
+        && let Some((block, page)) = candidate(file, from, offset, b"DataFileRead")
+        // SAFETY: Postgres's buffer, which nothing else uses during the read.
+        && admission.is_in_tier(unsafe { &*page }, word)
+    {
+        shed(file, block, word, || true);
+    }
+}
+
+/// Makes a present block absent, if it still has this word, and if `may_go` agrees while it is held.
+fn shed(file: &File, block: u32, word: Word, may_go: impl FnOnce() -> bool) -> bool {
     let (control, _kept) = (file.region.control(), errno::Kept::now());
     let Ok(section) = Section::enter() else {
         return false;
@@ -109,7 +122,7 @@ fn shed(file: &File, block: u32, word: Word, page: &[u8; PAGE_SIZE]) -> bool {
     }
     // A later pin finds the block absent, and fills it.
     fence(Ordering::SeqCst);
-    if file.slot.pin() != Pin::None || !control.admission.skips(page, || word) {
+    if file.slot.pin() != Pin::None || !may_go() {
         blocks::store(file, block, word);
         return false;
     }
@@ -130,7 +143,7 @@ fn shed(file: &File, block: u32, word: Word, page: &[u8; PAGE_SIZE]) -> bool {
     if let Err(error) = punched
         && !HAS_FAILED.swap(true, Ordering::Relaxed)
     {
-        log::line(format_args!("cannot free an outdated page: errno {error}"));
+        log::line(format_args!("cannot free a cached page: errno {error}"));
     }
     true
 }

@@ -14,14 +14,15 @@ use crate::files::socket::now_us;
 const SAMPLE: u32 = 7;
 static READS: AtomicU32 = AtomicU32::new(0);
 
-pub(crate) fn read(region: Region, fd: c_int, into: &impl Transfer, offset: off_t) -> ssize_t {
+/// Also returns whether the read is known to have waited. A cache that sheds needs to know that of every single page.
+pub(crate) fn read(region: Region, fd: c_int, into: &impl Transfer, offset: off_t) -> (ssize_t, bool) {
     let is_sampled = into.bytes() == PAGE_SIZE && {
         let reads = READS.load(Relaxed);
         READS.store((reads + 1) % SAMPLE, Relaxed);
-        reads == 0
+        reads == 0 || region.control().admission.sheds()
     };
     if !is_sampled {
-        return into.read_at(fd, offset);
+        return (into.read_at(fd, offset), false);
     }
     // The clock alone could not tell the disk from a busy processor.
     let (buffers, before) = (into.buffers(), errno::get());
@@ -36,7 +37,7 @@ pub(crate) fn read(region: Region, fd: c_int, into: &impl Transfer, offset: off_
         )
     };
     if cached == PAGE_SIZE as ssize_t {
-        return cached;
+        return (cached, false);
     }
     let needs_disk = cached > 0 || (cached < 0 && errno::get() == libc::EAGAIN);
     errno::set(before);
@@ -45,5 +46,5 @@ pub(crate) fn read(region: Region, fd: c_int, into: &impl Transfer, offset: off_
     if needs_disk {
         region.control().admission.disk_waits.add(now_us() - began);
     }
-    count
+    (count, needs_disk)
 }

@@ -40,17 +40,19 @@ pub(crate) fn attempt(fd: c_int, into: &impl Transfer, offset: off_t) -> Option<
     let count = region
         .control()
         .holes
-        .unchanged_during(|| local_read::read(region, fd, into, offset));
+        .unchanged_during(|| local_read::read(region, fd, into, offset).0);
     errno::set(kept);
     count.filter(|count| *count == bytes as ssize_t && !into.has_zero_page(bytes))
 }
 
-/// The first read of a block drives read-ahead, and the next one on its own protects it from eviction.
+/// The first read of a block drives read-ahead, and the next one on its own protects it from eviction. Shedding needs the file.
 fn seems_warm(region: Region, fd: c_int, (first, end): (u32, u32)) -> bool {
-    let marks_reuse = end - first == 1 && region.control().admission.is_full();
+    let admission = &region.control().admission;
+    let marks_reuse = end - first == 1 && admission.is_full();
     let is_warm = |word: Word| {
         word.state() == State::Present && !word.is_unread() && !(marks_reuse && word.lacks_reuse())
     };
+    let may_shed = end - first == 1 && admission.sheds();
     let slot = guess(fd).load(Relaxed).checked_sub(1);
-    slot.is_none_or(|slot| region.slot_table().seems(slot, first..end, is_warm))
+    slot.is_none_or(|slot| !may_shed && region.slot_table().seems(slot, first..end, is_warm))
 }

@@ -2,8 +2,8 @@
 
 use std::os::unix::fs::MetadataExt;
 
-use lakebed_pgtest::{Installation, wait_until};
-use lakebed_tests::Compute;
+use lakebed_pgtest::{Installation, SmallDisk, wait_until};
+use lakebed_tests::{Compute, Shape, Tier, page_cache};
 use postgres::error::SqlState;
 
 use crate::differential::observe::execute;
@@ -171,4 +171,36 @@ fn a_shedding_cache_frees_the_pages_that_postgres_writes_back() {
     both.same(&format!("{ROWS}; {hot}"));
     assert_eq!(pair.compute.status()["local_cache"]["disk_is_slow"], true);
     assert_eq!(counter(&pair.compute, "pages_evicted"), 0);
+}
+
+#[test]
+fn a_shedding_cache_frees_the_pages_that_it_had_to_read_from_its_disk() {
+    let (tier, postgres) = (Tier::start(&Shape::default()), Installation::default_15());
+    let writer = tier.compute("main", "writer");
+    writer.sql(&[WIDE, &insert(1, PAGES), "vacuum freeze t"]);
+    writer.stop();
+    let _disk = SmallDisk::ext4(&tier.home().join("disk"), 512 << 20);
+    let (directory, shed) = (tier.home().join("disk/compute"), ("LAKEBED_TEST_SHED", 1));
+    let compute =
+        Compute::start_with_variable(&postgres, &tier.connect("main"), &directory, &OPTIONS[1..], shed);
+    let path = compute
+        .data_dir()
+        .join(compute.sql(&["select pg_relation_filepath('t')"]));
+    let stored = || path.metadata().unwrap().blocks() / 16;
+    let read = |first: u32| {
+        let tids = format!("select ('(' || n || ',1)')::tid from generate_series({first}, 3999, 20) n");
+        let sum = compute.sql(&[&format!("select sum(k) from t where ctid = any (array({tids}))")]);
+        assert_eq!(sum, (first + 1..=PAGES).step_by(20).sum::<u32>().to_string());
+    };
+    let scan = || assert_eq!(compute.sql(&["select sum(k) from t"]), "8002000");
+    wait_until("the table to be cached", || {
+        scan();
+        stored() >= PAGES.into()
+    });
+    read(0);
+    assert!(stored() >= PAGES.into(), "pages in the kernel's cache must stay");
+    assert!(page_cache::forget(path.parent().unwrap()));
+    read(10);
+    assert!((3800..3900).contains(&stored()), "{} pages", stored());
+    scan();
 }

@@ -6,7 +6,8 @@
 //!   at its next miss if that comes soon, and after a few misses if the cache would have kept it between them.
 //! * A write of an absent block is *skipped* if the evictor could remove the page at once.
 //!
-//! A cache whose disk is slower than the pageservers counts as full. It also *sheds*: such a write of a present block makes it absent.
+//! A cache whose disk is slower than the pageservers counts as full. It also *sheds*: such a write of a present block makes it absent,
+//! and so does a read of one block that had to wait for the disk.
 //!
 //! | Bits of a stamp | Hold |
 //! |---|---|
@@ -198,6 +199,19 @@ impl Admission {
             && (word.state() == State::Absent || word.epoch() <= self.settled_epoch.load(SeqCst));
         self.skipped.fetch_add(is_skipped.into(), Relaxed);
         is_skipped
+    }
+
+    /// Whether the tier's version does as well as `page`, which an evictable file held under this word.
+    ///
+    /// Unlike a buffer that is being written, this page may be all-visible: vacuum logged that before the word's epoch ended.
+    pub fn is_in_tier(&self, page: &Page, word: Word) -> bool {
+        let is_fetched = word.epoch() == 0;
+        word.state() == State::Present
+            && word.bits() != 0
+            && word.epoch() <= self.settled_epoch.load(SeqCst)
+            && lsn_covers_changes(page)
+            && lsn(page) <= self.settled.load(SeqCst)
+            && (is_fetched || self.distance(lsn(page)) > 1)
     }
 
     /// Reads that bypassed the files.

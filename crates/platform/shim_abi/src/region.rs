@@ -78,7 +78,7 @@ pub struct Control {
     pub miss_cost: AtomicU32,
     /// Set by the shim when it stops Postgres.
     pub stop_reason: StopReason,
-    /// Changed by the sidecar, and by writers that shed pages.
+    /// Changed by the sidecar, and by backends that shed pages.
     pub holes: Holes,
     /// The limits on database size and local disk.
     pub quotas: Quotas,

@@ -20,7 +20,7 @@
 //!   proves that nothing was written since it looked; punch the hole; store ABSENT. It also holds the absent blocks
 //!   inside a run, and restores their words exactly.
 //! * In a [full cache](crate::admission), a reader may store ABSENT again after its fetch, and a writer may leave ABSENT alone.
-//!   In one that sheds, a writer may punch the hole of the block that it holds, and store ABSENT.
+//!   In one that sheds, a reader or writer may punch the hole of the block that it holds, and store ABSENT.
 //! * **Prefetcher** (sidecar): as a reader, with its own pid, and it sets UNREAD. It wakes those who sleep on the [`futex`].
 
 use core::sync::atomic::{AtomicU32, AtomicU64};

@@ -366,9 +366,9 @@ impl Evictor {
         admission.set_shedding(sheds);
         match (self.cache.is_shedding.swap(sheds, Ordering::Relaxed), sheds) {
             (false, true) => {
-                tracing::info!("reads queue at the local disk; leaving changed pages to the pageservers")
+                tracing::info!("reads queue at the local disk; leaving pages to the pageservers")
             }
-            (true, false) => tracing::info!("storing changed pages on the local disk again"),
+            (true, false) => tracing::info!("storing pages on the local disk again"),
             _ => {}
         }
     }

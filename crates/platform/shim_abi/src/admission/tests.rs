@@ -120,6 +120,28 @@ fn only_a_shedding_cache_drops_a_present_page_and_only_one_that_the_evictor_coul
 }
 
 #[test]
+fn a_page_on_disk_is_in_the_tier_once_its_write_and_its_transactions_are_settled() {
+    let admission = full(1);
+    admission.settle(BOOT + 1);
+    admission.settle_epoch(7);
+    let [fetched, settled, recent, pinned] =
+        [0, 7, 8, PINNED].map(|epoch| PRESENT.next(State::Present, epoch));
+    let words = [fetched, settled, recent, pinned, Word::from_bits(0)];
+    for (page, expected, what) in [
+        (page(BOOT + 1, true, 8192, 0), 2, "all-visible"),
+        (page(BOOT + 1, false, 8176, 0), 2, "of a B-tree"),
+        (page(BOOT, false, 8192, 0), 1, "fetched, or copied"),
+        (page(BOOT + 2, false, 8192, 0), 0, "of an open transaction"),
+        (page(BOOT + 1, false, 8176, 3), 0, "split during a vacuum"),
+        (page(BOOT + 1, false, 8184, 0), 0, "a sequence"),
+        (page(0, false, 8192, 0), 0, "not logged"),
+    ] {
+        let found = words.map(|word| admission.is_in_tier(&page, word));
+        assert_eq!(found, [0, 1, 2, 3, 4].map(|index| index < expected), "{what}");
+    }
+}
+
+#[test]
 fn a_round_during_the_decision_does_not_count() {
     let admission = full(1);
     let word = || {

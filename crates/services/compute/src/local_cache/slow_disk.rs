@@ -1,4 +1,4 @@
-//! Decides when the cache [sheds](lakebed_shim_abi::admission) written pages. Pure.
+//! Decides when the cache [sheds](lakebed_shim_abi::admission) pages. Pure.
 //!
 //! A page that is changed between two reads costs the disk a write and a read, and costs the tier one fetch. Shedding therefore starts when
 //! reads queue at the disk. It relieves the disk, after which only storing pages again can show whether it is still needed. So it ends
