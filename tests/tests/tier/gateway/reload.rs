@@ -253,11 +253,12 @@ fn sessions_outlast_reloads_and_their_agent() {
     drop((idle, busy, parked));
     assert!({ third }.wait().success());
 
-    let config = format!("--config={}", cluster.path("g1.toml").display());
+    let config = format!("--config={}", cluster.path("next.toml").display());
     let arguments = ["gateway".into(), "--drain-on-stop=1h".into(), config];
     let fourth = Process::start("fourth", &arguments, &cluster.path("fourth"));
     wait_until("/readyz to pass", || fourth.readiness().0 == 200);
     fourth.signal_host(rustix::process::Signal::TERM);
+    fourth.resume();
     wait_until("/readyz to fail", || fourth.readiness().0 == 503);
     assert!(fourth.is_serving(), "during its notice");
     assert_eq!(
