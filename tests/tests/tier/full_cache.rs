@@ -192,7 +192,7 @@ fn a_shedding_cache_frees_the_pages_that_it_had_to_read_from_its_disk() {
         let sum = compute.sql(&[&format!("select sum(k) from t where ctid = any (array({tids}))")]);
         assert_eq!(sum, (first + 1..=PAGES).step_by(20).sum::<u32>().to_string());
     };
-    let scan = || assert_eq!(compute.sql(&["select sum(k) from t"]), "8002000");
+    let scan = || assert_eq!(compute.sql(&["select sum(k + v) from t"]), "8002000");
     // A scan's first pages may bypass the cache.
     wait_until("the table to be cached", || {
         scan();
