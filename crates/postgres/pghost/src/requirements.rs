@@ -1,7 +1,9 @@
 //! What settings need of a host and of each other. Postgres itself finds this out only during a start.
 
 use std::collections::BTreeMap;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use lakebed_fs::owner::Owner;
 use lakebed_fs::permissions::can_enter;
@@ -42,8 +44,12 @@ pub fn refusal(
                     true => "$libdir/plugins",
                     false => get("dynamic_library_path").unwrap_or("$libdir"),
                 };
-                let library = missing_library(owner, &library_directory(pg_bin)?, search, value)?;
-                Some(format!("the library \"{library}\" in {name} is not installed"))
+                let libdir = library_directory(pg_bin)?;
+                if let Some(library) = missing_library(owner, &libdir, search, value) {
+                    return Some(format!("the library \"{library}\" in {name} is not installed"));
+                }
+                let reason = (search == "$libdir").then(|| link_error(owner, pg_bin, &libdir, value))??;
+                Some(format!("a library in {name} cannot be loaded: {reason}"))
             }
             "hba_file" => file("hba_file"),
             "ssl" | "ssl_cert_file" | "ssl_key_file" if get("ssl").is_some_and(is_on) => {
@@ -121,20 +127,94 @@ fn missing_library<'a>(owner: Owner, libdir: &Path, search: &str, list: &'a str)
             .map_or(path.to_owned(), |rest| format!("{}{rest}", libdir.display()));
         is_missing(owner, Path::new(&format!("{path}.so"))) && is_missing(owner, Path::new(&path))
     };
+    library_names(list).find(|name| match name.contains('/') {
+        true => is_absent(name),
+        false => {
+            !name.is_empty()
+                && search
+                    .split(':')
+                    .all(|directory| is_absent(&format!("{directory}/{name}")))
+        }
+    })
+}
+
+fn library_names(list: &str) -> impl Iterator<Item = &str> {
     let mut is_quoted = false;
-    let names = list.split(|c| {
+    let names = list.split(move |c| {
         is_quoted ^= c == '"';
         c == ',' && !is_quoted
     });
-    names
-        .map(|name| name.trim().trim_matches('"'))
-        .find(|name| match name.contains('/') {
-            true => is_absent(name),
-            false => {
-                !name.is_empty()
-                    && search
-                        .split(':')
-                        .all(|directory| is_absent(&format!("{directory}/{name}")))
-            }
+    names.map(|name| name.trim().trim_matches('"'))
+}
+
+/// What the dynamic linker finds wrong with the listed libraries that are in `libdir`. It only lists them, and runs none of their code.
+fn link_error(owner: Owner, pg_bin: &Path, libdir: &Path, list: &str) -> Option<String> {
+    let files: Vec<String> = library_names(list)
+        .map(|name| name.strip_prefix("$libdir/").unwrap_or(name))
+        .filter(|name| {
+            name.chars()
+                .all(|c| c.is_ascii_alphanumeric() || "_-.".contains(c))
         })
+        .map(|name| format!("./{}.so", name.strip_suffix(".so").unwrap_or(name)))
+        .filter(|file| libdir.join(file).exists())
+        .collect();
+    if files.is_empty() {
+        return None;
+    }
+    let mut command = Command::new(pg_bin.join("postgres").canonicalize().ok()?);
+    command
+        .arg("--version")
+        .current_dir(libdir)
+        .env("LC_ALL", "C")
+        .env("LD_TRACE_LOADED_OBJECTS", "1")
+        .env("LD_PRELOAD", files.join(" "));
+    if let Some((uid, gid)) = owner {
+        command.uid(uid).gid(gid);
+    }
+    let output = command.output().ok()?;
+    if output.status.signal() == Some(rustix::process::Signal::BUS.as_raw()) {
+        return Some("its file is truncated".to_owned());
+    }
+    let text = String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned();
+    text.lines().find_map(|line| {
+        if let Some(dependency) = line.trim().strip_suffix(" => not found") {
+            return Some(format!("{dependency} is not installed"));
+        }
+        let (file, reason) = line
+            .split_once("'./")?
+            .1
+            .split_once("' from LD_PRELOAD cannot be preloaded (")?;
+        Some(format!("{file}: {}", reason.split(')').next()?))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_library_must_be_intact_and_have_its_dependencies() {
+        let (home, pg_bin) = (tempfile::tempdir().unwrap(), lakebed_pgtest::bin_dir());
+        let intact = std::fs::read(library_directory(&pg_bin).unwrap().join("auto_explain.so")).unwrap();
+        let mut needy = intact.clone();
+        let name = needy.windows(9).position(|it| it == b"libc.so.6").unwrap();
+        needy[name + 3] = b'X';
+        let files = [
+            ("intact", &intact[..]),
+            ("needy", &needy),
+            ("junk", b"junk"),
+            ("cut", &intact[..2048]),
+        ];
+        for (name, bytes) in files {
+            std::fs::write(home.path().join(format!("{name}.so")), bytes).unwrap();
+        }
+        let error = |list| link_error(None, &pg_bin, home.path(), list);
+        assert_eq!(error("intact, /elsewhere/junk"), None);
+        assert_eq!(
+            error("intact,\"$libdir/junk\"").unwrap(),
+            "junk.so: file too short"
+        );
+        assert_eq!(error("needy.so").unwrap(), "libX.so.6 is not installed");
+        assert_eq!(error("cut").unwrap(), "its file is truncated");
+    }
 }
