@@ -41,7 +41,11 @@ pub(crate) fn read(file: &File, into: &impl Transfer, offset: off_t) -> Result<s
     if offset < 0 || first == end {
         return Ok(into.read_at(file.fd, offset));
     }
-    read_ahead(file, first, end);
+    let may_shed =
+        end - first == 1 && file.region.control().admission.sheds() && !follows_last_reads(file, first);
+    if !may_shed {
+        read_ahead(file, first, end);
+    }
     match bypass::read(file, into, offset) {
         Ok(true) => return Ok(PAGE_SIZE as ssize_t),
         Ok(false) => {}
@@ -60,9 +64,9 @@ pub(crate) fn read(file: &File, into: &impl Transfer, offset: off_t) -> Result<s
     }
     // Nearly every read is of one block: the small array costs nothing to clear.
     if end - first <= 4 {
-        read_sized::<4>(file, into, offset)
+        read_sized::<4>(file, into, offset, may_shed)
     } else {
-        read_sized::<MAX_BLOCKS>(file, into, offset)
+        read_sized::<MAX_BLOCKS>(file, into, offset, false)
     }
 }
 
@@ -76,9 +80,6 @@ fn failed_read(error: c_int) -> Result<ssize_t, c_int> {
 /// Requests the blocks that a read of `first..end` makes worth fetching.
 fn read_ahead(file: &File, first: u32, end: u32) {
     let control = file.region.control();
-    if control.admission.sheds() && end - first == 1 && !follows_last_reads(file, first) {
-        return;
-    }
     let count = with_words(file);
     let cost = || MissCost::new(control.miss_cost.load(Ordering::Relaxed));
     let adjusted = control.admission.for_read_ahead();
@@ -107,7 +108,12 @@ fn follows_last_reads(file: &File, block: u32) -> bool {
         .all(|step| (1..=NEAR).contains(step))
 }
 
-fn read_sized<const N: usize>(file: &File, into: &impl Transfer, offset: off_t) -> Result<ssize_t, c_int> {
+fn read_sized<const N: usize>(
+    file: &File,
+    into: &impl Transfer,
+    offset: off_t,
+    may_shed: bool,
+) -> Result<ssize_t, c_int> {
     let (first, last) = blocks(offset as u64, into.bytes());
     let mut seen = [0u64; N];
     loop {
@@ -124,7 +130,7 @@ fn read_sized<const N: usize>(file: &File, into: &impl Transfer, offset: off_t) 
         let unchanged = end == last.min(with_words(file))
             && (first..end).all(|block| load(file, block).bits() == seen[(block - first) as usize]);
         if unchanged {
-            if waited && result == PAGE_SIZE as ssize_t {
+            if may_shed && waited && result == PAGE_SIZE as ssize_t {
                 bypass::after_slow_read(file, into, offset, Word::from_bits(seen[0]));
             }
             return Ok(result);

@@ -101,8 +101,7 @@ pub(crate) fn write(file: &File, from: &impl Transfer, offset: off_t) -> bool {
 /// Leaves a page that was read from a slow disk to the pageservers. `word` was its block's throughout the read.
 pub(crate) fn after_slow_read(file: &File, from: &impl Transfer, offset: off_t, word: Word) {
     let admission = &file.region.control().admission;
-    if admission.sheds()
-        && caller::is_postgres()
+    if caller::is_postgres()
         && let Some((block, page)) = candidate(file, from, offset, b"DataFileRead")
         // SAFETY: Postgres's buffer, which nothing else uses during the read.
         && admission.is_in_tier(unsafe { &*page }, word)
@@ -130,10 +129,13 @@ fn shed(file: &File, block: u32, word: Word, may_go: impl FnOnce() -> bool) -> b
         libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE,
         PAGE_SIZE as off_t,
     );
-    // SAFETY: no pointers.
-    let punch = || match unsafe { real::fallocate()(file.fd, hole, off_t::from(block) * bytes, bytes) } {
-        0 => Ok(()),
-        _ => Err(errno::get()),
+    let punch = || loop {
+        // SAFETY: no pointers.
+        match unsafe { real::fallocate()(file.fd, hole, off_t::from(block) * bytes, bytes) } {
+            0 => return Ok(()),
+            _ if errno::get() == libc::EINTR => {}
+            _ => return Err(errno::get()),
+        }
     };
     // After a failure, no reader trusts a page without its word, so the block can be absent either way.
     let punched = control.holes.change(punch);

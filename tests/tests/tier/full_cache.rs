@@ -202,6 +202,9 @@ fn a_shedding_cache_frees_the_pages_that_it_had_to_read_from_its_disk() {
     read(0);
     assert!(stored() >= before, "pages in the kernel's cache must stay");
     assert!(page_cache::forget(path.parent().unwrap()));
+    scan();
+    assert!(stored() > 3990, "a scan left {} pages", stored());
+    assert!(page_cache::forget(path.parent().unwrap()));
     read(10);
     assert!(stored() < before - 100, "{} of {before} pages", stored());
     scan();

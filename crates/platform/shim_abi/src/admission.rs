@@ -94,7 +94,7 @@ impl Admission {
         self.sheds.store(sheds, Relaxed);
     }
 
-    /// Whether a skipped write may also remove the block's outdated page.
+    /// Whether a skipped write, or a read that waited for the disk, may remove the block's page.
     pub fn sheds(&self) -> bool {
         self.sheds.load(Relaxed)
     }
