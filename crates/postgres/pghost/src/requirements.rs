@@ -1,14 +1,14 @@
 //! What settings need of a host and of each other. Postgres itself finds this out only during a start.
 
 use std::collections::BTreeMap;
-use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use lakebed_fs::owner::Owner;
 use lakebed_fs::permissions::can_enter;
+use rustix::process::Signal;
 
-use crate::settings::ask;
+use crate::settings::{ask, probe};
 
 /// The settings that [`refusal`] reads even if they have not changed.
 pub const CONTEXT: [&str; 7] = [
@@ -161,24 +161,29 @@ fn link_error(owner: Owner, pg_bin: &Path, libdir: &Path, list: &str) -> Option<
     if files.is_empty() {
         return None;
     }
-    let mut command = Command::new(pg_bin.join("postgres").canonicalize().ok()?);
-    command
+    let output = probe(owner, &pg_bin.join("postgres").canonicalize().ok()?)
         .arg("--version")
         .current_dir(libdir)
-        .env("LC_ALL", "C")
         .env("LD_TRACE_LOADED_OBJECTS", "1")
-        .env("LD_PRELOAD", files.join(" "));
-    if let Some((uid, gid)) = owner {
-        command.uid(uid).gid(gid);
-    }
-    let output = command.output().ok()?;
-    if output.status.signal() == Some(rustix::process::Signal::BUS.as_raw()) {
-        return Some("its file is truncated".to_owned());
+        .env("LD_PRELOAD", files.join(" "))
+        .output()
+        .ok()?;
+    if [Signal::BUS, Signal::SEGV]
+        .map(Signal::as_raw)
+        .map(Some)
+        .contains(&output.status.signal())
+    {
+        return Some("its file is damaged".to_owned());
     }
     let text = String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned();
     text.lines().find_map(|line| {
         if let Some(dependency) = line.trim().strip_suffix(" => not found") {
-            return Some(format!("{dependency} is not installed"));
+            // One of Postgres's own libraries may have been loaded through another setting.
+            return (!libdir.join(dependency).exists()).then(|| format!("{dependency} is not installed"));
+        }
+        let reason = line.split_once("error while loading shared libraries: ");
+        if let Some((_, reason)) = reason.or(line.split_once(": ").filter(|_| line.contains(": version `"))) {
+            return Some(reason.to_owned());
         }
         let (file, reason) = line
             .split_once("'./")?
@@ -196,16 +201,17 @@ mod tests {
     fn a_library_must_be_intact_and_have_its_dependencies() {
         let (home, pg_bin) = (tempfile::tempdir().unwrap(), lakebed_pgtest::bin_dir());
         let intact = std::fs::read(library_directory(&pg_bin).unwrap().join("auto_explain.so")).unwrap();
-        let mut needy = intact.clone();
-        let name = needy.windows(9).position(|it| it == b"libc.so.6").unwrap();
-        needy[name + 3] = b'X';
-        let files = [
-            ("intact", &intact[..]),
-            ("needy", &needy),
-            ("junk", b"junk"),
-            ("cut", &intact[..2048]),
-        ];
-        for (name, bytes) in files {
+        let with = |old: &[u8], new: &[u8]| {
+            let at = memchr::memmem::find(&intact, old).unwrap();
+            [&intact[..at], new, &intact[at + new.len()..]].concat()
+        };
+        for (name, bytes) in [
+            ("intact", intact.clone()),
+            ("needy", with(b"libc.so.6", b"libX")),
+            ("newer", with(b"GLIBC_2.", b"GLIBC_9.")),
+            ("junk", b"junk".to_vec()),
+            ("cut", intact[..2048].to_vec()),
+        ] {
             std::fs::write(home.path().join(format!("{name}.so")), bytes).unwrap();
         }
         let error = |list| link_error(None, &pg_bin, home.path(), list);
@@ -215,6 +221,17 @@ mod tests {
             "junk.so: file too short"
         );
         assert_eq!(error("needy.so").unwrap(), "libX.so.6 is not installed");
-        assert_eq!(error("cut").unwrap(), "its file is truncated");
+        assert!(error("newer").unwrap().contains("version `GLIBC_9."));
+        assert_eq!(error("cut").unwrap(), "its file is damaged");
+    }
+
+    #[test]
+    fn a_probe_inherits_only_where_to_find_programs_libraries_and_locales() {
+        let output = probe(None, Path::new("env")).output().unwrap();
+        let text = String::from_utf8(output.stdout).unwrap();
+        let others = text
+            .lines()
+            .filter(|line| !line.split('=').next().unwrap().ends_with("PATH"));
+        assert_eq!(others.collect::<Vec<_>>(), ["LC_ALL=C"]);
     }
 }

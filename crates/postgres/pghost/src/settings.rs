@@ -21,20 +21,29 @@ pub fn refusal_as(owner: Owner, pg_bin: &Path, settings: &BTreeMap<String, Strin
     ask(owner, pg_bin, portable)
 }
 
+/// The owner's other processes can read the command's environment, so it gets none of our secrets.
+pub(crate) fn probe(owner: Owner, program: &Path) -> Command {
+    let kept = ["PATH", "LD_LIBRARY_PATH", "LOCPATH"].map(|name| Some((name, std::env::var_os(name)?)));
+    let mut command = Command::new(program);
+    command
+        .env_clear()
+        .envs(kept.into_iter().flatten())
+        .env("LC_ALL", "C")
+        .stdin(Stdio::null());
+    if let Some((uid, gid)) = owner {
+        command.uid(uid).gid(gid);
+    }
+    command
+}
+
 pub(crate) fn ask<'a>(
     owner: Owner,
     pg_bin: &Path,
     settings: impl Iterator<Item = (&'a String, &'a String)>,
 ) -> Option<String> {
     // With `-C` first, Postgres runs as root too. It checks its options before it fails to find the directory.
-    let mut command = Command::new(pg_bin.join("postgres"));
-    command
-        .args(["-C", "port", "-D", "/nonexistent"])
-        .env("LC_ALL", "C")
-        .stdin(Stdio::null());
-    if let Some((uid, gid)) = owner {
-        command.uid(uid).gid(gid);
-    }
+    let mut command = probe(owner, &pg_bin.join("postgres"));
+    command.args(["-C", "port", "-D", "/nonexistent"]);
     for (name, value) in settings.filter(|(name, _)| !name.contains('.')) {
         // Any text is valid for these, as for those of extensions, and secrets must stay off command lines.
         let is_secret = name.ends_with("conninfo") || name.ends_with("_command");
