@@ -11,6 +11,7 @@
 //! others fill the disk, so computes that share one end up with equal parts, and as much again stays free.
 
 mod checkpoints;
+mod disk_trial;
 mod rounds;
 mod session;
 mod slow_disk;
@@ -30,6 +31,7 @@ use lakebed_shim_abi::backpressure::Reserve;
 use lakebed_shim_abi::region::Region;
 use lakebed_types::{Lsn, PAGE_SIZE};
 use tokio::sync::{Notify, watch};
+use tokio::task::JoinSet;
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
@@ -308,9 +310,9 @@ impl Evictor {
 
     async fn keep_bound(&self, mut horizons: watch::Receiver<Horizon>, report: watch::Sender<Pass>) {
         let (mut hand, mut complained) = (Hand::default(), false);
-        let mut disk = SlowDisk::new(Instant::now());
+        let (mut disk, mut trials) = (SlowDisk::new(Instant::now()), JoinSet::new());
         loop {
-            self.watch_disk(&mut disk);
+            self.watch_disk(&mut disk, &mut trials);
             let (horizon, activity) = (*horizons.borrow_and_update(), self.activity());
             self.cache.is_idle.store(false, Ordering::Relaxed);
             match self.pass(horizon, &mut hand).await {
@@ -355,7 +357,19 @@ impl Evictor {
         }
     }
 
-    fn watch_disk(&self, disk: &mut SlowDisk) {
+    fn watch_disk(&self, disk: &mut SlowDisk, trials: &mut JoinSet<bool>) {
+        if trials
+            .try_join_next()
+            .is_some_and(|passed| passed.unwrap_or(true))
+        {
+            disk.pass_trial(Instant::now());
+        }
+        if let Some(load) = disk.take_trial().filter(|_| trials.is_empty()) {
+            let data = self.cache.data.clone();
+            let has_room = self.cache.free.load(Ordering::Relaxed) >= disk_trial::ROOM;
+            // Where no trial is possible, storing pages must show whether the disk is still slow.
+            trials.spawn_blocking(move || !has_room || disk_trial::keeps_up(&data, load).unwrap_or(true));
+        }
         let admission = &self.region.control().admission;
         let totals = Totals {
             disk: admission.disk_waits.totals(),

@@ -1,8 +1,9 @@
 //! Decides when the cache [sheds](lakebed_shim_abi::admission) pages. Pure.
 //!
 //! A page that is changed between two reads costs the disk a write and a read, and costs the tier one fetch. Shedding therefore starts when
-//! reads queue at the disk. It relieves the disk, after which only storing pages again can show whether it is still needed. So it ends
-//! after a time, which doubles whenever it must soon start again. It also ends if fetches are slower than the disk was, or if writes stop.
+//! reads queue at the disk. It relieves the disk, whose waits then say nothing, and storing pages again would stall every session if the
+//! disk is still slow. So it ends when the disk passes a [trial](super::disk_trial), and the time before a trial doubles while it is slow.
+//! It also ends if fetches are much slower than the disk was, or if writes stop.
 
 use std::time::{Duration, Instant};
 
@@ -14,6 +15,8 @@ const SLOW_US: u64 = 2000;
 const SLOW_MEANS: u32 = 3;
 /// Fewer waits than this give no mean, and fewer writes in a second are not worth sparing.
 const ENOUGH: u64 = 50;
+/// What a stored page costs the disk for each change: a read and a write.
+const OPERATIONS: u64 = 2;
 const SHORTEST_HOLD: Duration = Duration::from_secs(60);
 const LONGEST_HOLD: Duration = Duration::from_secs(16 * 60);
 /// A pause of the writes, or between two means, that is this long ends a slow period.
@@ -46,6 +49,7 @@ pub(super) struct SlowDisk {
     slow: (u32, Instant),
     /// At the last decision. Waits accumulate until they give a mean.
     before: (Instant, Totals),
+    trial: Option<u64>,
 }
 
 /// Of the waits since `before`, which then advances.
@@ -61,6 +65,19 @@ impl SlowDisk {
             hold: Duration::ZERO,
             slow: (0, now),
             before: (now, Totals::default()),
+            trial: None,
+        }
+    }
+
+    /// If a trial is due, the operations a second that it must show.
+    pub(super) fn take_trial(&mut self) -> Option<u64> {
+        self.trial.take()
+    }
+
+    /// Ends the shedding.
+    pub(super) fn pass_trial(&mut self, now: Instant) {
+        if let Mode::Shedding { .. } = self.mode {
+            self.mode = Mode::Storing { earliest: now };
         }
     }
 
@@ -78,7 +95,8 @@ impl SlowDisk {
             take_mean(totals.disk, &mut before.disk),
             take_mean(totals.fetches, &mut before.fetches),
         );
-        let is_written = totals.writes.wrapping_sub(before.writes) / (now - *since).as_secs() >= ENOUGH;
+        let writes = totals.writes.wrapping_sub(before.writes) / (now - *since).as_secs();
+        let is_written = writes >= ENOUGH;
         (*since, before.writes) = (now, totals.writes);
         if let Some(disk_us) = disk {
             let earlier = if now - self.slow.1 < QUIET { self.slow.0 } else { 0 };
@@ -111,12 +129,15 @@ impl SlowDisk {
                 }
                 // The queue may have grown since the start.
                 *disk_us = disk.unwrap_or(0).max(*disk_us);
-                if fetch_us > Some(*disk_us) {
+                if fetch_us > Some(OPERATIONS * *disk_us) {
                     self.mode = Mode::Storing {
                         earliest: now + self.hold,
                     };
-                } else if now >= *until || now - *written >= QUIET {
+                } else if now - *written >= QUIET {
                     self.mode = Mode::Storing { earliest: now };
+                } else if now >= *until && is_written {
+                    self.hold = LONGEST_HOLD.min(self.hold * 2);
+                    (*until, self.trial) = (now + self.hold, Some(OPERATIONS * writes));
                 }
             }
         }
@@ -129,6 +150,13 @@ mod tests {
 
     /// The seconds of an hour at which shedding starts or ends. `second` gives the microseconds of a disk read and of a fetch, and the writes.
     fn changes(second: impl Fn(u64, bool) -> [u64; 3]) -> Vec<u64> {
+        changes_with_trials(second, |_, _| true)
+    }
+
+    fn changes_with_trials(
+        second: impl Fn(u64, bool) -> [u64; 3],
+        mut passes: impl FnMut(u64, u64) -> bool,
+    ) -> Vec<u64> {
         let (start, mut totals, mut sheds) = (Instant::now(), Totals::default(), false);
         let mut policy = SlowDisk::new(start);
         let changes = (1..3600).filter(|time| {
@@ -137,7 +165,12 @@ mod tests {
             totals.disk = (totals.disk.0 + 100, totals.disk.1 + 100 * disk_us);
             totals.fetches = (totals.fetches.0 + fetches, totals.fetches.1 + fetches * fetch_us);
             totals.writes += writes;
-            let decided = policy.observe(start + Duration::from_secs(*time), totals);
+            let now = start + Duration::from_secs(*time);
+            policy.observe(now, totals);
+            if policy.take_trial().is_some_and(|load| passes(*time, load)) {
+                policy.pass_trial(now);
+            }
+            let decided = policy.observe(now, totals);
             std::mem::replace(&mut sheds, decided) != decided
         });
         changes.collect()
@@ -150,12 +183,21 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_stays_too_slow_is_tried_ever_more_rarely() {
+    fn no_page_is_stored_until_the_disk_passes_a_trial() {
+        let mut trials = Vec::new();
+        let second = |time, sheds: bool| [if sheds || time > 500 { 500 } else { 6000 }, 9000, 3000];
+        let found = changes_with_trials(second, |time, load| {
+            trials.push((time, load));
+            time > 500
+        });
+        assert_eq!(found, [6, 906]);
+        assert_eq!(trials, [66, 186, 426, 906].map(|time| (time, 6000)));
+    }
+
+    #[test]
+    fn a_slow_disk_that_passes_its_trials_is_tried_ever_more_rarely() {
         let found = changes(|_, sheds| [if sheds { 500 } else { 6000 }, 1500, 3000]);
-        assert_eq!(
-            found,
-            [6, 66, 72, 192, 198, 438, 444, 924, 930, 1890, 1896, 2856, 2862]
-        );
+        assert_eq!(found, [6, 66, 72, 312, 318, 1278, 1284, 2244, 2250, 3210, 3216]);
     }
 
     #[test]
