@@ -41,7 +41,9 @@ impl Encryptor {
         // A former owner may lack the key, and must not commit a plaintext layer after the listing.
         self.layers.ensure_claimed().await?;
         // Uploads hold this lock, and those that begin after it are encrypted.
-        drop(self.layers.lock().await);
+        let no_uploads = self.layers.lock().await;
+        self.layers.files().abort_uploads().await?;
+        drop(no_uploads);
         let objects = self.layers.files().plaintext_objects(&self.layers.map()).await?;
         self.plaintext_objects
             .store(objects.len() as u64, Ordering::Relaxed);

@@ -124,13 +124,18 @@ impl Archive {
         Ok(parse(&listing.next_page().await?.unwrap_or_default()).collect())
     }
 
+    /// The uploads that are running, or that crashes have left.
+    pub(crate) async fn partial_uploads(&self) -> Result<Vec<PartialUpload>, BlobError> {
+        match self.store.local_directory() {
+            Some(_) => PartialUpload::list(&self.store, &self.directory).await,
+            // An object is a single request there, which leaves nothing.
+            None => Ok(Vec::new()),
+        }
+    }
+
     /// Deletes what crashes have left of objects that end at or before `end`.
     pub(super) async fn abort_uploads(&self, end: Lsn) -> Result<(), BlobError> {
-        // Elsewhere an object is a single request, which leaves nothing.
-        if self.store.local_directory().is_none() {
-            return Ok(());
-        }
-        for upload in PartialUpload::list(&self.store, &self.directory).await? {
+        for upload in self.partial_uploads().await? {
             if WalObject::parse(&upload.path).is_some_and(|object| object.end <= end) {
                 upload.abort(&self.store).await?;
             }

@@ -187,6 +187,8 @@ async fn encrypt_objects(
 ) -> anyhow::Result<()> {
     drop(timeline.activity.uploading.lock().await);
     let archive = backup.archive_of(timeline);
+    // Listed first, so that one that is published meanwhile is among the objects.
+    let partial = archive.partial_uploads().await?;
     let mut objects = archive.list().await?;
     // Members begin at different objects, so that they share the work.
     let state = timeline.view().borrow().state.clone();
@@ -212,6 +214,10 @@ async fn encrypt_objects(
             "the timeline was deleted or restarted"
         );
         archive.store().put(&archive.path(object), encrypted).await?;
+    }
+    // A crash may have left plaintext in them. Aborted last, when those of running members have usually finished.
+    for upload in partial {
+        upload.abort(archive.store()).await?;
     }
     Ok(())
 }

@@ -9,7 +9,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use lakebed_blobstore::{BlobError, paths};
+use lakebed_blobstore::{BlobError, PartialUpload, paths};
 use lakebed_crypto::{Access, CryptoError, KeyError, TenantKey, container};
 use lakebed_layer::format::LayerReader;
 use lakebed_layer::{LayerId, LayerMap};
@@ -114,6 +114,14 @@ impl LayerStore {
     /// Whether the local file of a layer is plaintext.
     pub(crate) fn has_plaintext_file(&self, id: LayerId) -> Result<bool, LayerStoreError> {
         is_plaintext(&self.path(id)).map_err(self.failed(id))
+    }
+
+    /// Deletes the layers' partial uploads, in which a crash may have left plaintext. A running upload fails.
+    pub(crate) async fn abort_uploads(&self) -> Result<(), BlobError> {
+        for upload in PartialUpload::list(&self.store, &self.remote).await? {
+            upload.abort(&self.store).await?;
+        }
+        Ok(())
     }
 
     /// The plaintext layers in object storage, with their sizes. This includes those that `map` does not name.

@@ -281,6 +281,8 @@ async fn an_existing_tenant_is_encrypted_in_the_background() {
     let originals = originals.filter(|path| path.parent().unwrap().ends_with(paths::LAYERS));
     let originals: Vec<_> = originals.map(|path| (fs::read(&path).unwrap(), path)).collect();
     assert!(originals.len() > tenant.root.sizes().layers, "some are obsolete");
+    let (content, layer) = &originals[0];
+    fs::write(format!("{}#7", layer.display()), content).unwrap(); // What a crash leaves of an upload.
 
     world.encrypt(false);
     assert!(tenant.node.plaintext_remaining(TENANT).await.unwrap() > 0);

@@ -79,6 +79,8 @@ async fn existing_wal_is_encrypted_in_the_background_and_restored() {
 
     // Two members switch under load, and the third later and without a proposer.
     nodes.down(3).await;
+    let torn = format!("{0:016x}-{1:016x}-{2:016x}-{2:016x}-p#7", start.0, most.0, 3);
+    fs::write(object_directory(&nodes).join(torn), "what a crash left").unwrap();
     encrypt(&nodes, false);
     driver.commit(end).await;
     backed_up(&nodes, &[1, 2], end).await;
