@@ -310,7 +310,13 @@ impl Evictor {
 
     async fn keep_bound(&self, mut horizons: watch::Receiver<Horizon>, report: watch::Sender<Pass>) {
         let (mut hand, mut complained) = (Hand::default(), false);
-        let (mut disk, mut trials) = (SlowDisk::new(Instant::now()), JoinSet::new());
+        let (mut disk, mut trials) = (
+            SlowDisk::new(
+                Instant::now(),
+                Duration::from_millis(rand::random::<u64>() % 20_000),
+            ),
+            JoinSet::new(),
+        );
         loop {
             self.watch_disk(&mut disk, &mut trials);
             let (horizon, activity) = (*horizons.borrow_and_update(), self.activity());
@@ -366,9 +372,13 @@ impl Evictor {
         }
         if let Some(load) = disk.take_trial().filter(|_| trials.is_empty()) {
             let data = self.cache.data.clone();
-            let has_room = self.cache.free.load(Ordering::Relaxed) >= disk_trial::ROOM;
+            let has_room = self.cache.disk_free.load(Ordering::Relaxed) >= disk_trial::ROOM;
             // Where no trial is possible, storing pages must show whether the disk is still slow.
-            trials.spawn_blocking(move || !has_room || disk_trial::keeps_up(&data, load).unwrap_or(true));
+            trials.spawn_blocking(move || {
+                let outcome = has_room.then(|| disk_trial::keeps_up(&data, load));
+                tracing::info!(writes_per_second = load, keeps_up = ?outcome, "tried the local disk");
+                !matches!(outcome, Some(Ok(false)))
+            });
         }
         let admission = &self.region.control().admission;
         let totals = Totals {

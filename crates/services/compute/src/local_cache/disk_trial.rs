@@ -1,4 +1,4 @@
-//! Finds out whether a disk could bear a load again, without making sessions wait for it.
+//! Finds out whether a disk could bear a load again, in about a second at most.
 
 use std::fs::File;
 use std::io;
@@ -11,6 +11,8 @@ use rustix::fs::{FallocateFlags, Mode, OFlags};
 
 /// The trial's file has twice as many pages, 32 MiB.
 const MOST_PAGES: u64 = 2048;
+/// Flushed together. A session's read can queue behind that many.
+const BATCH_PAGES: u64 = 256;
 /// With less free space, that file could take what Postgres needs.
 pub(super) const ROOM: u64 = 256 << 20;
 
@@ -21,12 +23,17 @@ pub(super) fn keeps_up(directory: &Path, per_second: u64) -> io::Result<bool> {
     // With a gap after each page, no two writes are merged.
     let (pages, stride) = (per_second.clamp(1, MOST_PAGES), 2 * PAGE_SIZE as u64);
     rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, pages * stride)?;
-    let began = Instant::now();
-    for page in 0..pages {
-        file.write_all_at(&[1; PAGE_SIZE], page * stride)?;
+    let deadline = Instant::now() + Duration::from_secs_f64(pages as f64 / per_second.max(1) as f64);
+    for page in 1..=pages {
+        file.write_all_at(&[1; PAGE_SIZE], (page - 1) * stride)?;
+        if page % BATCH_PAGES == 0 || page == pages {
+            file.sync_data()?;
+            if Instant::now() > deadline {
+                return Ok(false);
+            }
+        }
     }
-    file.sync_data()?;
-    Ok(began.elapsed() <= Duration::from_secs_f64(pages as f64 / per_second.max(1) as f64))
+    Ok(true)
 }
 
 #[cfg(test)]

@@ -2,8 +2,9 @@
 //!
 //! A page that is changed between two reads costs the disk a write and a read, and costs the tier one fetch. Shedding therefore starts when
 //! reads queue at the disk. It relieves the disk, whose waits then say nothing, and storing pages again would stall every session if the
-//! disk is still slow. So it ends when the disk passes a [trial](super::disk_trial), and the time before a trial doubles while it is slow.
-//! It also ends if fetches are much slower than the disk was, or if writes stop.
+//! disk is still slow. So it ends when the disk passes a [trial](super::disk_trial), and the time before a trial grows while it is slow.
+//! It also ends if fetches are much slower than the disk was, or if writes stop. A trial ignores what the kernel's cache absorbs, so a disk that
+//! bore the same load before it stalled needs none.
 
 use std::time::{Duration, Instant};
 
@@ -21,6 +22,8 @@ const SHORTEST_HOLD: Duration = Duration::from_secs(60);
 const LONGEST_HOLD: Duration = Duration::from_secs(16 * 60);
 /// A pause of the writes, or between two means, that is this long ends a slow period.
 const QUIET: Duration = Duration::from_secs(20);
+/// The time constant of the load that the disk has borne. The kernel's cache hides a slow disk for much less.
+const MEMORY: Duration = Duration::from_secs(300);
 
 /// Counters that only rise. A pair has a number of waits, and their microseconds.
 #[derive(Clone, Copy, Debug, Default)]
@@ -35,6 +38,7 @@ enum Mode {
     /// Shedding may not start before this time.
     Storing { earliest: Instant },
     Shedding {
+        began: Instant,
         until: Instant,
         disk_us: u64,
         written: Instant,
@@ -45,6 +49,10 @@ enum Mode {
 pub(super) struct SlowDisk {
     mode: Mode,
     hold: Duration,
+    /// Added to the first hold, so that the computes of one disk do not have their trials together.
+    jitter: Duration,
+    /// The mean writes a second while pages were stored.
+    borne: f64,
     /// How many of the disk's last means were slow, and the time of the latest.
     slow: (u32, Instant),
     /// At the last decision. Waits accumulate until they give a mean.
@@ -59,10 +67,12 @@ fn take_mean(now: (u64, u64), before: &mut (u64, u64)) -> Option<u64> {
 }
 
 impl SlowDisk {
-    pub(super) fn new(now: Instant) -> SlowDisk {
+    pub(super) fn new(now: Instant, jitter: Duration) -> SlowDisk {
         SlowDisk {
             mode: Mode::Storing { earliest: now },
             hold: Duration::ZERO,
+            jitter,
+            borne: 0.0,
             slow: (0, now),
             before: (now, Totals::default()),
             trial: None,
@@ -95,7 +105,8 @@ impl SlowDisk {
             take_mean(totals.disk, &mut before.disk),
             take_mean(totals.fetches, &mut before.fetches),
         );
-        let writes = totals.writes.wrapping_sub(before.writes) / (now - *since).as_secs();
+        let window = now - *since;
+        let writes = (totals.writes.wrapping_sub(before.writes) as f64 / window.as_secs_f64()) as u64;
         let is_written = writes >= ENOUGH;
         (*since, before.writes) = (now, totals.writes);
         if let Some(disk_us) = disk {
@@ -104,6 +115,7 @@ impl SlowDisk {
         }
         match &mut self.mode {
             Mode::Storing { earliest } => {
+                self.borne += (writes as f64 - self.borne) * window.div_duration_f64(MEMORY).min(1.0);
                 if let Some(disk_us) =
                     disk.filter(|_| self.slow.0 >= SLOW_MEANS && is_written && now >= *earliest)
                 {
@@ -111,15 +123,16 @@ impl SlowDisk {
                         true => LONGEST_HOLD.min(self.hold * 2),
                         false => SHORTEST_HOLD,
                     };
-                    let (until, written) = (now + self.hold, now);
                     self.mode = Mode::Shedding {
-                        until,
+                        began: now,
+                        until: now + self.hold + self.jitter,
                         disk_us,
-                        written,
+                        written: now,
                     };
                 }
             }
             Mode::Shedding {
+                began,
                 until,
                 disk_us,
                 written,
@@ -127,8 +140,10 @@ impl SlowDisk {
                 if is_written {
                     *written = now;
                 }
-                // The queue may have grown since the start.
-                *disk_us = disk.unwrap_or(0).max(*disk_us);
+                // The queue may still grow at first. A later stall says nothing about stored pages.
+                if now - *began < QUIET {
+                    *disk_us = disk.unwrap_or(0).max(*disk_us);
+                }
                 if fetch_us > Some(OPERATIONS * *disk_us) {
                     self.mode = Mode::Storing {
                         earliest: now + self.hold,
@@ -136,6 +151,11 @@ impl SlowDisk {
                 } else if now - *written >= QUIET {
                     self.mode = Mode::Storing { earliest: now };
                 } else if now >= *until && is_written {
+                    // Only once: after a relapse, the earlier load proves nothing.
+                    if writes as f64 <= 1.25 * std::mem::take(&mut self.borne) {
+                        self.mode = Mode::Storing { earliest: now };
+                        return;
+                    }
                     self.hold = LONGEST_HOLD.min(self.hold * 2);
                     (*until, self.trial) = (now + self.hold, Some(OPERATIONS * writes));
                 }
@@ -158,7 +178,7 @@ mod tests {
         mut passes: impl FnMut(u64, u64) -> bool,
     ) -> Vec<u64> {
         let (start, mut totals, mut sheds) = (Instant::now(), Totals::default(), false);
-        let mut policy = SlowDisk::new(start);
+        let mut policy = SlowDisk::new(start, Duration::ZERO);
         let changes = (1..3600).filter(|time| {
             let [disk_us, fetch_us, writes] = second(*time, sheds);
             let fetches = if sheds { 10 } else { 0 };
@@ -223,6 +243,25 @@ mod tests {
     fn slower_pageservers_end_it_and_are_tried_ever_more_rarely() {
         let found = changes(|_, _| [6000, 30_000, 3000]);
         assert_eq!(found[..8], [6, 12, 72, 78, 198, 204, 444, 450]);
+    }
+
+    #[test]
+    fn a_disk_that_bore_the_load_before_its_stall_needs_no_trial_once() {
+        let slow_until = |end: u64| {
+            let second = |time, _| [if (1001..=end).contains(&time) { 6000 } else { 200 }, 1500, 5000];
+            changes_with_trials(second, |_, _| false)
+        };
+        assert_eq!(slow_until(1006), [1006, 1066]);
+        assert_eq!(slow_until(3600), [1006, 1066, 1068]);
+    }
+
+    #[test]
+    fn a_later_stall_does_not_excuse_slow_pageservers() {
+        let second = |time, _| {
+            let disk_us = if time == 40 { 400_000 } else { 6000 };
+            [disk_us, if time > 100 { 300_000 } else { 1500 }, 3000]
+        };
+        assert_eq!(changes_with_trials(second, |_, _| false)[..2], [6, 102]);
     }
 
     #[test]
