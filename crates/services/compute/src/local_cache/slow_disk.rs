@@ -22,7 +22,7 @@ const SHORTEST_HOLD: Duration = Duration::from_secs(60);
 const LONGEST_HOLD: Duration = Duration::from_secs(16 * 60);
 /// A pause of the writes, or between two means, that is this long ends a slow period.
 const QUIET: Duration = Duration::from_secs(20);
-/// The time constant of the load that the disk has borne. The kernel's cache hides a slow disk for much less.
+/// How long a disk must have borne a load. A bulk load, or the kernel's cache, hides a slow disk for less.
 const MEMORY: Duration = Duration::from_secs(300);
 
 /// Counters that only rise. A pair has a number of waits, and their microseconds.
@@ -51,8 +51,8 @@ pub(super) struct SlowDisk {
     hold: Duration,
     /// Added to the first hold, so that the computes of one disk do not have their trials together.
     jitter: Duration,
-    /// The mean writes a second while pages were stored.
-    borne: f64,
+    /// The recent mean of the writes a second while pages were stored, and how long they have lasted without a pause.
+    borne: (f64, Duration),
     /// How many of the disk's last means were slow, and the time of the latest.
     slow: (u32, Instant),
     /// At the last decision. Waits accumulate until they give a mean.
@@ -72,7 +72,7 @@ impl SlowDisk {
             mode: Mode::Storing { earliest: now },
             hold: Duration::ZERO,
             jitter,
-            borne: 0.0,
+            borne: (0.0, Duration::ZERO),
             slow: (0, now),
             before: (now, Totals::default()),
             trial: None,
@@ -115,7 +115,13 @@ impl SlowDisk {
         }
         match &mut self.mode {
             Mode::Storing { earliest } => {
-                self.borne += (writes as f64 - self.borne) * window.div_duration_f64(MEMORY).min(1.0);
+                let (mean, lasted) = &mut self.borne;
+                *mean += (writes as f64 - *mean) * window.div_duration_f64(MEMORY).min(1.0);
+                *lasted = if is_written {
+                    *lasted + window
+                } else {
+                    Duration::ZERO
+                };
                 if let Some(disk_us) =
                     disk.filter(|_| self.slow.0 >= SLOW_MEANS && is_written && now >= *earliest)
                 {
@@ -152,7 +158,8 @@ impl SlowDisk {
                     self.mode = Mode::Storing { earliest: now };
                 } else if now >= *until && is_written {
                     // Only once: after a relapse, the earlier load proves nothing.
-                    if writes as f64 <= 1.25 * std::mem::take(&mut self.borne) {
+                    let (mean, lasted) = std::mem::take(&mut self.borne);
+                    if lasted >= MEMORY && writes as f64 <= 1.25 * mean {
                         self.mode = Mode::Storing { earliest: now };
                         return;
                     }
@@ -253,6 +260,18 @@ mod tests {
         };
         assert_eq!(slow_until(1006), [1006, 1066]);
         assert_eq!(slow_until(3600), [1006, 1066, 1068]);
+    }
+
+    #[test]
+    fn a_bulk_load_proves_nothing_about_the_disk() {
+        let second = |time, _| {
+            if time <= 60 {
+                [200, 1500, 30_000]
+            } else {
+                [6000, 1500, 3000]
+            }
+        };
+        assert_eq!(changes_with_trials(second, |_, _| false), [66]);
     }
 
     #[test]
