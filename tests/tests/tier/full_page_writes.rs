@@ -6,16 +6,18 @@ use crate::comparison::{IDLE, compare_with_primary};
 use crate::load::{Load, check, content, prepare};
 use crate::workload;
 
-/// Page images in the WAL of the load's first changes after a checkpoint. Counted in the WAL itself: Postgres's
+/// Page images in the WAL of the recorders' first changes after a checkpoint. Counted in the WAL itself: Postgres's
 /// statistics tell of a session's images up to a second after it wrote them, which may be after the mode was switched.
 fn images_after_checkpoint(compute: &Compute, load: &Load) -> u64 {
-    // A session goes by what it last knew of the mode, for one more record.
+    // A session goes by what it last knew of the mode, for one more record. This waits only for the recorders, so
+    // the tables of pgbench do not count.
     load.advance(50);
     compute.sql(&["checkpoint"]);
     load.advance(50);
     compute
         .sql(&["select count(*) from pg_control_checkpoint(), \
-             pg_get_wal_records_info(redo_lsn, pg_current_wal_flush_lsn()) where fpi_length > 0"])
+             pg_get_wal_records_info(redo_lsn, pg_current_wal_flush_lsn()) where fpi_length > 0 \
+             and block_ref like '%/' || pg_relation_filenode('recorded') || ' %'"])
         .parse()
         .expect("a count")
 }
