@@ -3,7 +3,7 @@
 # apt-get or the rights to use it, it lists the missing packages and changes nothing.
 
 # The supported major versions, in the order of preference of crates/postgres/pghost/src/installed.rs.
-lakebed_postgres_majors=(15 18 17 16)
+lakebed_postgres_majors=(15 19 18 17 16)
 
 # Provides what building and running the project needs.
 lakebed_prepare() {
@@ -40,11 +40,11 @@ lakebed_supports() {
 # Fails with the reason unless the directory has a supported server.
 lakebed_check_postgres() {
     if [ ! -x "$1/postgres" ]; then
-        echo "error: there is no $1/postgres; --pg-bin (or PG_BIN) is the directory of the binaries of Postgres 15 to 18"
+        echo "error: there is no $1/postgres; --pg-bin (or PG_BIN) is the directory of the binaries of Postgres 15 to 19"
     elif [[ ! $("$1/postgres" --version) =~ ^postgres\ \(PostgreSQL\)\ ([0-9]+) ]]; then
         echo "error: $1/postgres --version does not print a Postgres version"
     elif ! lakebed_supports "${BASH_REMATCH[1]}"; then
-        echo "error: $1/postgres: Postgres ${BASH_REMATCH[1]} is not supported, only 15 to 18"
+        echo "error: $1/postgres: Postgres ${BASH_REMATCH[1]} is not supported, only 15 to 19"
     else
         return 0
     fi >&2
@@ -74,10 +74,10 @@ lakebed_postgres_package() {
         lakebed_is_available "postgresql-$major" && echo "postgresql-$major" && return 0
     done
     if lakebed_can_install; then
-        echo "error: this distribution has no package of Postgres 15 to 18; install one (postgresql.org/download)" >&2
+        echo "error: this distribution has no package of Postgres 15 to 19; install one (postgresql.org/download)" >&2
         return 1
     fi
-    echo "Postgres 15 to 18 is needed, with its server" >&2
+    echo "Postgres 15 to 19 is needed, with its server" >&2
     echo postgresql
 }
 

@@ -73,7 +73,7 @@ pub(crate) const TABLES: &[&Table] = &[
 ];
 
 /// The supported major versions. Values that differ between them are listed in this order.
-pub(crate) const MAJORS: [u32; 4] = [15, 16, 17, 18];
+pub(crate) const MAJORS: [u32; 5] = [15, 16, 17, 18, 19];
 
 /// A pointer that only Postgres follows.
 pub(crate) type Opaque = *mut c_void;

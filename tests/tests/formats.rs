@@ -227,7 +227,7 @@ fn catalogue_1() {
 }
 
 #[test]
-fn control_state_1() {
+fn control_state_1_and_2() {
     let state = ControlState::from_checkpoint(&Checkpoint {
         redo: Lsn(0x1_0000_0028),
         timeline: 3,
@@ -248,6 +248,12 @@ fn control_state_1() {
         oldest_active_xid: 1000,
     });
     let stored = golden("control-state-1", &state.encode());
+    assert_eq!(ControlState::decode(&stored).unwrap(), state);
+
+    let mut whole = state.to_whole_checkpoint();
+    (whole.member_epoch, whole.logical_decoding) = (7, true);
+    let state = ControlState::from_whole_checkpoint(&whole);
+    let stored = golden("control-state-2", &state.encode());
     assert_eq!(ControlState::decode(&stored).unwrap(), state);
 }
 

@@ -95,7 +95,10 @@ impl Demand {
         let size = Status::of(fd).ok()?.size;
         let end = u64::try_from(offset.unwrap_or(size)).ok()?.saturating_add(bytes);
         let verb = growth::command().split(|byte| *byte == b' ').next()?;
-        let frees_space = matches!(verb, b"DELETE" | b"DROP" | b"TRUNCATE" | b"VACUUM" | b"ANALYZE");
+        let frees_space = matches!(
+            verb,
+            b"DELETE" | b"DROP" | b"TRUNCATE" | b"VACUUM" | b"REPACK" | b"ANALYZE"
+        );
         let mut demand = Demand {
             bytes: end.checked_sub(size as u64).filter(|bytes| *bytes > 0)?,
             is_in_database: false,

@@ -22,15 +22,15 @@ declare! {
         ClientAuthentication_hook: *mut Option<Hook>;
     }
     fields {
-        HOST_NAME: *mut c_char = Port.remote_hostname [296; 4];
-        RULE: Opaque = Port.hba [368, 368, 360, 424];
-        HAS_TLS: bool = Port.ssl_in_use [424, 416, 408, 544];
-        METHOD: c_int = HbaLine.auth_method [320, 328, 328, 328];
+        HOST_NAME: *mut c_char = Port.remote_hostname [296; 5];
+        RULE: Opaque = Port.hba [368, 368, 360, 424, 424];
+        HAS_TLS: bool = Port.ssl_in_use [424, 416, 408, 544, 544];
+        METHOD: c_int = HbaLine.auth_method [320, 328, 328, 328, 328];
     }
     facts { "offsetof(Port, raddr) == 152 && offsetof(SockAddr, salen) == 128" "uaTrust == 2 && uaMD5 == 5 && STATUS_OK == 0" }
 }
 
-const ADDRESS: Field<Address> = Field::new([152; 4]);
+const ADDRESS: Field<Address> = Field::new([152; 5]);
 const TRUST: c_int = 2;
 /// It uses SCRAM if the password is stored for that.
 const MD5: c_int = 5;

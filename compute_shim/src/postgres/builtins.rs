@@ -18,7 +18,7 @@ declare! {
         fmgr_nbuiltins: *const c_int;
     }
     fields {
-        ARGUMENTS: NullableDatum = FunctionCallInfoBaseData.args [32; 4];
+        ARGUMENTS: NullableDatum = FunctionCallInfoBaseData.args [32; 5];
     }
     structs {
         NullableDatum { value: usize, isnull: bool, }

@@ -24,11 +24,11 @@ declare! {
         ENUMOID: c_int = 23;
     }
     versioned {
-        SCHEMAS: c_int = "NAMESPACEOID" [36, 36, 36, 38];
-        OPERATORS: c_int = "OPEROID" [38, 38, 38, 40];
-        SEARCH_CONFIGURATIONS: c_int = "TSCONFIGOID" [72, 72, 72, 74];
-        DICTIONARIES: c_int = "TSDICTOID" [74, 74, 74, 76];
-        TYPES: c_int = "TYPEOID" [80, 80, 80, 82];
+        SCHEMAS: c_int = "NAMESPACEOID" [36, 36, 36, 38, 38];
+        OPERATORS: c_int = "OPEROID" [38, 38, 38, 40, 40];
+        SEARCH_CONFIGURATIONS: c_int = "TSCONFIGOID" [72, 72, 72, 74, 74];
+        DICTIONARIES: c_int = "TSDICTOID" [74, 74, 74, 76, 76];
+        TYPES: c_int = "TYPEOID" [80, 80, 80, 82, 82];
     }
 }
 

@@ -37,6 +37,14 @@ extern "C" {
 #if PG_VERSION_NUM < 160000
 #define RelFileLocator RelFileNode
 #endif
+// From the start of a setting. Its typed part begins with the generic one, and since 19 is inside that.
+#if PG_VERSION_NUM < 190000
+#define SETTING_OFFSET(type, member) offsetof(config_##type, member)
+#define BUFFER_LOCK_SHARE_EXCLUSIVE BUFFER_LOCK_SHARE
+#define InvalidReplOriginId InvalidRepOriginId
+#else
+#define SETTING_OFFSET(type, member) offsetof(config_generic, _##type.member)
+#endif
 "#;
 
 /// A Rust type that has a counterpart in C++.

@@ -34,9 +34,9 @@ declare! {
 }
 
 /// An entry of the table has a key, and then a pointer to the compiled function, which has the next two fields.
-const KEY_BYTES: ByMajor<usize> = ByMajor([416, 416, 416, 440]);
-const XMIN: Field<u32> = Field::new([12, 12, 12, 8]);
-const ENTRY: Field<Opaque> = Field::new([32, 32, 32, 0]);
+const KEY_BYTES: ByMajor<usize> = ByMajor([416, 416, 416, 440, 440]);
+const XMIN: Field<u32> = Field::new([12, 12, 12, 8, 8]);
+const ENTRY: Field<Opaque> = Field::new([32, 32, 32, 0, 0]);
 const NAME_BEFORE_18: &CStr = c"PLpgSQL function hash";
 const NAME: &CStr = c"Cached function hash";
 const SUBJECT: &str = "compiled functions";

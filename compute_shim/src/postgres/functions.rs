@@ -27,7 +27,7 @@ declare! {
         getTypeInputInfo: unsafe extern "C" fn(u32, *mut u32, *mut u32);
         CallSyscacheCallbacks: unsafe extern "C" fn(c_int, u32);
         ResetPlanCache: unsafe extern "C" fn();
-        standard_conforming_strings: *const bool;
+        standard_conforming_strings: *const bool, in ..19;
         namespace_search_path: *const Text;
     }
     constants {
@@ -42,10 +42,10 @@ declare! {
         PROVOLATILE_IMMUTABLE: u8 = b'i';
     }
     versioned {
-        FUNCTIONS: c_int = "PROCOID" [45, 45, 45, 47];
+        FUNCTIONS: c_int = "PROCOID" [45, 45, 45, 47, 47];
     }
     fields {
-        CALLED: u32 = FmgrInfo.fn_oid [8; 4];
+        CALLED: u32 = FmgrInfo.fn_oid [8; 5];
     }
     facts {
         "FirstNormalObjectId == 16384" "Anum_pg_proc_prolang == 5" "INTERNALlanguageId == 12" "ClanguageId == 13" "SQLlanguageId == 14"
@@ -153,8 +153,10 @@ fn language(oid: u32) -> u32 {
 }
 
 pub(crate) fn has_standard_strings() -> bool {
-    // SAFETY: a static variable.
-    unsafe { standard_conforming_strings.read() }
+    // SAFETY: a static variable. Since 19 the setting is always on.
+    standard_conforming_strings
+        .find()
+        .is_none_or(|is_on| unsafe { is_on.read() })
 }
 
 /// A hash of the settings by which PL/pgSQL resolves names.

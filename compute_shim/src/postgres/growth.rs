@@ -18,15 +18,15 @@ declare! {
         CMD_DELETE: c_int = 4;
     }
     versioned {
-        MODIFY_TABLE: c_int = "T_ModifyTable" [13, 312, 329, 333];
+        MODIFY_TABLE: c_int = "T_ModifyTable" [13, 312, 329, 333, 337];
     }
     fields {
-        COMMAND: c_int = PortalData.commandTag [64; 4];
-        HAS_MODIFYING_CTE: bool = PlannedStmt.hasModifyingCTE [17, 17, 17, 25];
-        SUBPLANS: Opaque = PlannedStmt.subplans [64, 72, 72, 96];
-        OPERATION: c_int = ModifyTable.operation [104; 4];
-        LENGTH: c_int = List.length [4; 4];
-        ELEMENTS: Opaque = List.elements [16; 4];
+        COMMAND: c_int = PortalData.commandTag [64; 5];
+        HAS_MODIFYING_CTE: bool = PlannedStmt.hasModifyingCTE [17, 17, 17, 25, 29];
+        SUBPLANS: Opaque = PlannedStmt.subplans [64, 72, 72, 96, 96];
+        OPERATION: c_int = ModifyTable.operation [104; 5];
+        LENGTH: c_int = List.length [4; 5];
+        ELEMENTS: Opaque = List.elements [16; 5];
     }
     facts { "sizeof(ListCell) == sizeof(void *)" }
 }

@@ -6,7 +6,7 @@ use core::ffi::{CStr, c_int};
 use core::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use core::{ptr, slice};
 
-use super::table::declare;
+use super::table::{ByMajor, declare};
 use super::{Opaque, Text, memory};
 
 declare! {
@@ -25,16 +25,16 @@ declare! {
         HASH_BLOBS: c_int = 0x20;
     }
     fields {
-        KEY_BYTES: usize = HASHCTL.keysize [32; 4];
-        ENTRY_BYTES: usize = HASHCTL.entrysize [40; 4];
+        KEY_BYTES: usize = HASHCTL.keysize [32, 32, 32, 32, 8];
+        ENTRY_BYTES: usize = HASHCTL.entrysize [40, 40, 40, 40, 16];
     }
     facts { "sizeof(HASH_SEQ_STATUS) <= 64" "sizeof(HASHCTL) <= 128" }
 }
 
 /// The length of `HTAB`, and the positions of its memory context and its name. The name itself follows the table.
-const TABLE_WORDS: usize = 12;
-const CONTEXT_WORD: usize = 6;
-const NAME_WORD: usize = 7;
+const TABLE_WORDS: ByMajor<usize> = ByMajor([12, 12, 12, 12, 11]);
+const CONTEXT_WORD: ByMajor<usize> = ByMajor([6, 6, 6, 6, 7]);
+const NAME_WORD: ByMajor<usize> = ByMajor([7, 7, 7, 7, 8]);
 /// `HTAB` begins with a pointer to `HASHHDR`, which has the sizes of a key and of an entry here.
 const SIZES_WORD: usize = 100;
 
@@ -64,7 +64,7 @@ impl HashTable {
     /// Where the table should be, and its memory context, which points to its name.
     fn locate(name: &CStr) -> Option<(HashTable, Opaque)> {
         let (context, name) = memory::find_context(c"dynahash", name)?;
-        let table = name.cast_mut().cast::<usize>().wrapping_sub(TABLE_WORDS);
+        let table = name.cast_mut().cast::<usize>().wrapping_sub(TABLE_WORDS.get());
         Some((HashTable(table.cast()), context))
     }
 
@@ -74,9 +74,9 @@ impl HashTable {
         let words = self.0.cast::<*mut usize>();
         // SAFETY: the header is read only if it is in the context's first block of 8 KiB, just after the name.
         unsafe {
-            let (header, name) = (*words, words.add(TABLE_WORDS).addr());
-            (*words.add(CONTEXT_WORD)).addr() == context.addr()
-                && (*words.add(NAME_WORD)).addr() == name
+            let (header, name) = (*words, words.add(TABLE_WORDS.get()).addr());
+            (*words.add(CONTEXT_WORD.get())).addr() == context.addr()
+                && (*words.add(NAME_WORD.get())).addr() == name
                 && (name..name + 1024).contains(&header.addr())
                 && *header.add(SIZES_WORD).cast::<[usize; 2]>() == sizes
         }

@@ -85,7 +85,7 @@ pub(crate) fn is_terminated() -> bool {
     ProcDiePending.load(Relaxed) != 0
 }
 
-/// The lightweight locks of this process, each of which holds interrupts once. Zero in minor releases that do not list them.
+/// The lightweight locks of this process, each of which holds interrupts once. Zero in releases that do not list them, such as 19.
 pub(crate) fn locks_held() -> u32 {
     unsafe extern "C" fn count(_lock: Opaque, _mode: c_int, total: Opaque) {
         // SAFETY: the counter below.

@@ -26,7 +26,8 @@ declare! {
         NBuffers: *const c_int;
         BufferDescriptors: *const Opaque;
         ReadRecentBuffer: unsafe extern "C" fn(Relation, c_int, u32, c_int) -> bool;
-        LockBuffer: unsafe extern "C" fn(c_int, c_int);
+        LockBuffer: unsafe extern "C" fn(c_int, c_int), in ..19;
+        LockBufferInternal: unsafe extern "C" fn(c_int, c_int), in 19..;
         FlushOneBuffer: unsafe extern "C" fn(c_int);
         UnlockReleaseBuffer: unsafe extern "C" fn(c_int);
         XLogBeginInsert: unsafe extern "C" fn();
@@ -38,7 +39,6 @@ declare! {
     }
     constants {
         FSM_FORKNUM: c_int = 1;
-        BUFFER_LOCK_SHARE: c_int = 1;
         BM_DIRTY: u32 = 1 << 23;
         BM_PERMANENT: u32 = 1 << 31;
         RM_XLOG_ID: u8 = 0;
@@ -47,15 +47,17 @@ declare! {
         pub(crate) DB_IN_PRODUCTION: c_int = 6;
     }
     versioned {
-        DESCRIPTOR_BYTES: usize = "sizeof(BufferDescPadded)" [64; 4];
-        STATE_AT: usize = "offsetof(BufferDesc, state)" [24; 4];
-        CONTROL_STATE_AT: i64 = "offsetof(ControlFileData, state)" [16; 4];
+        // Since 19, only a process that keeps others from setting hints may write a buffer.
+        WRITER_LOCK: c_int = "BUFFER_LOCK_SHARE_EXCLUSIVE" [1, 1, 1, 1, 2];
+        DESCRIPTOR_BYTES: usize = "sizeof(BufferDescPadded)" [64; 5];
+        STATE_AT: usize = "offsetof(BufferDesc, state)" [24; 5];
+        CONTROL_STATE_AT: i64 = "offsetof(ControlFileData, state)" [16; 5];
     }
     fields {
-        FORK: c_int = BufferTag.forkNum [12; 4];
-        BLOCK: u32 = BufferTag.blockNum [16; 4];
+        FORK: c_int = BufferTag.forkNum [12; 5];
+        BLOCK: u32 = BufferTag.blockNum [16; 5];
     }
-    facts { "offsetof(BufferDesc, tag) == 0" "sizeof(RelFileLocator) == 12" "sizeof(BufferDesc::state) == 4" "sizeof(DBState) == 4" }
+    facts { "offsetof(BufferDesc, tag) == 0" "sizeof(RelFileLocator) == 12" "sizeof(BufferDesc::state) == 4 || __BYTE_ORDER__ == __ORDER_LITTLE_ENDIAN__" "sizeof(DBState) == 4" }
 }
 
 /// Of this process.
@@ -115,7 +117,7 @@ pub(crate) fn write_back() {
                 BLOCK.of(descriptor).read_volatile(),
                 buffer,
             ) {
-                LockBuffer(buffer, BUFFER_LOCK_SHARE);
+                LockBuffer.find().unwrap_or_else(|| *LockBufferInternal)(buffer, WRITER_LOCK.get());
                 FlushOneBuffer(buffer);
                 UnlockReleaseBuffer(buffer);
             }

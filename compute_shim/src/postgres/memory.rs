@@ -15,10 +15,10 @@ declare! {
         CurrentMemoryContext: *const Opaque;
     }
     fields {
-        FIRST_CHILD: Opaque = MemoryContextData.firstchild [32; 4];
-        NEXT_CHILD: Opaque = MemoryContextData.nextchild [48; 4];
-        NAME: Text = MemoryContextData.name [56; 4];
-        IDENTIFIER: Text = MemoryContextData.ident [64; 4];
+        FIRST_CHILD: Opaque = MemoryContextData.firstchild [32; 5];
+        NEXT_CHILD: Opaque = MemoryContextData.nextchild [48; 5];
+        NAME: Text = MemoryContextData.name [56; 5];
+        IDENTIFIER: Text = MemoryContextData.ident [64; 5];
     }
 }
 

@@ -20,12 +20,21 @@ declare! {
         bytea_output: *const c_int;
         extra_float_digits: *const c_int;
     }
-    fields {
-        BOOL_HOOK: Option<BoolHook> = config_bool.assign_hook [136, 168, 168, 168];
-        ENUM_HOOK: Option<IntHook> = config_enum.assign_hook [144, 176, 176, 176];
-        INT_HOOK: Option<IntHook> = config_int.assign_hook [144, 176, 176, 176];
+    versioned {
+        BOOL_HOOK_AT: usize = "SETTING_OFFSET(bool, assign_hook)" [136, 168, 168, 168, 176];
+        ENUM_HOOK_AT: usize = "SETTING_OFFSET(enum, assign_hook)" [144, 176, 176, 176, 184];
+        INT_HOOK_AT: usize = "SETTING_OFFSET(int, assign_hook)" [144, 176, 176, 176, 184];
+    }
+    facts {
+        "fits<decltype(config_bool::assign_hook), Function<void, bool, void *>>"
+        "fits<decltype(config_enum::assign_hook), Function<void, int, void *>>"
+        "fits<decltype(config_int::assign_hook), Function<void, int, void *>>"
     }
 }
+
+const BOOL_HOOK: Field<Option<BoolHook>> = Field::new(BOOL_HOOK_AT.0);
+const ENUM_HOOK: Field<Option<IntHook>> = Field::new(ENUM_HOOK_AT.0);
+const INT_HOOK: Field<Option<IntHook>> = Field::new(INT_HOOK_AT.0);
 
 static ON_SYNTAX: OnceLock<fn()> = OnceLock::new();
 

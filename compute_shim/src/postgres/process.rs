@@ -31,12 +31,12 @@ declare! {
         before_shmem_exit: unsafe extern "C" fn(ExitCallback, usize);
     }
     versioned {
-        CHECKPOINTER: c_int = "B_CHECKPOINTER" [6, 7, 10, 11];
-        BACKGROUND_WRITER: c_int = "B_BG_WRITER" [5, 6, 9, 10];
-        AUTOVACUUM_WORKER: c_int = "B_AUTOVAC_WORKER" [2, 3, 3, 4];
+        CHECKPOINTER: c_int = "B_CHECKPOINTER" [6, 7, 10, 11, 11];
+        BACKGROUND_WRITER: c_int = "B_BG_WRITER" [5, 6, 9, 10, 10];
+        AUTOVACUUM_WORKER: c_int = "B_AUTOVAC_WORKER" [2, 3, 3, 4, 4];
     }
     fields {
-        SOCKET: c_int = Port.sock [0; 4];
+        SOCKET: c_int = Port.sock [0; 5];
     }
 }
 

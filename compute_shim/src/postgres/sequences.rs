@@ -45,12 +45,12 @@ declare! {
         RELKIND_SEQUENCE: u8 = b'S';
     }
     versioned {
-        RELATIONS: u32 = "RelationRelationId" [1259; 4];
-        LOCK_MODE: c_int = "RowExclusiveLock" [3; 4];
+        RELATIONS: u32 = "RelationRelationId" [1259; 5];
+        LOCK_MODE: c_int = "RowExclusiveLock" [3; 5];
     }
     fields {
-        FUNCTION: unsafe extern "C" fn(Opaque) -> usize = FmgrInfo.fn_addr [0; 4];
-        ARGUMENT_COUNT: i16 = FunctionCallInfoBaseData.nargs [30; 4];
+        FUNCTION: unsafe extern "C" fn(Opaque) -> usize = FmgrInfo.fn_addr [0; 5];
+        ARGUMENT_COUNT: i16 = FunctionCallInfoBaseData.nargs [30; 5];
     }
     facts { "sizeof(FmgrInfo) <= 64" "SizeForFunctionCallInfo(1) <= 64" }
 }

@@ -6,7 +6,7 @@ use core::{ptr, slice};
 use std::sync::OnceLock;
 
 use super::checks::{self, check};
-use super::table::declare;
+use super::table::{Field, declare};
 use super::{Opaque, Text, bytes};
 
 type CheckHook = unsafe extern "C" fn(*mut Text, Opaque, c_int) -> bool;
@@ -60,18 +60,21 @@ declare! {
         pub(crate) PGC_S_SESSION: c_int = 13;
     }
     versioned {
-        PLACEHOLDER: c_int = "GUC_CUSTOM_PLACEHOLDER" [0x80, 0x200, 0x200, 0x200];
+        PLACEHOLDER: c_int = "GUC_CUSTOM_PLACEHOLDER" [0x80, 0x200, 0x200, 0x200, 0x200];
+        REAL_CHECK_HOOK_AT: usize = "SETTING_OFFSET(real, check_hook)" [144, 176, 176, 176, 184];
     }
     fields {
-        NAME: Text = config_generic.name [0; 4];
-        CONTEXT: c_int = config_generic.context [8; 4];
-        SETTER: u32 = config_generic.srole [60; 4];
-        FLAGS: c_int = config_generic.flags [32; 4];
-        SOURCE: c_int = config_generic.source [44; 4];
-        RESET_SOURCE: c_int = config_generic.reset_source [48; 4];
-        REAL_CHECK_HOOK: Option<RealCheckHook> = config_real.check_hook [144, 176, 176, 176];
+        NAME: Text = config_generic.name [0; 5];
+        CONTEXT: c_int = config_generic.context [8; 5];
+        SETTER: u32 = config_generic.srole [60; 5];
+        FLAGS: c_int = config_generic.flags [32; 5];
+        SOURCE: c_int = config_generic.source [44; 5];
+        RESET_SOURCE: c_int = config_generic.reset_source [48; 5];
     }
+    facts { "fits<decltype(config_real::check_hook), Function<bool, double *, void *, int>>" }
 }
+
+const REAL_CHECK_HOOK: Field<Option<RealCheckHook>> = Field::new(REAL_CHECK_HOOK_AT.0);
 
 /// Who may change a setting.
 #[repr(i32)]
@@ -386,7 +389,7 @@ pub(crate) fn watch_seed(notify: fn()) {
         unsafe { check_random_seed(value, extra, source) }
     }
     NOTIFY.get_or_init(|| notify);
-    // SAFETY: the setting is in a static, writable array of `config_real`.
+    // SAFETY: the setting is in a static, writable array, and is of the type real.
     let is_hooked = find(b"seed").is_some_and(|seed| unsafe {
         let hook = REAL_CHECK_HOOK.of(seed.0);
         let is_original = (*hook).is_some_and(|hook| ptr::fn_addr_eq(hook, *check_random_seed));

@@ -42,22 +42,22 @@ declare! {
         pub(crate) REGCLASSOID: u32 = 2205;
     }
     versioned {
-        QUERY_TAG: c_int = "T_Query" [236, 58, 66, 67];
-        CONSTANT_TAG: c_int = "T_Const" [111, 7, 7, 7];
+        QUERY_TAG: c_int = "T_Query" [236, 58, 66, 67, 67];
+        CONSTANT_TAG: c_int = "T_Const" [111, 7, 7, 7, 7];
     }
     fields {
-        TAG: c_int = Node.type [0; 4];
-        SOURCE_TEXT: Text = ParseState.p_sourcetext [8; 4];
-        UTILITY: Opaque = Query.utilityStmt [32; 4];
-        CALLED: Opaque = CallStmt.funcexpr [16; 4];
-        LENGTH: c_int = Const.constlen [16; 4];
-        VALUE: usize = Const.constvalue [24; 4];
-        IS_NULL: bool = Const.constisnull [32; 4];
-        IS_BY_VALUE: bool = Const.constbyval [33; 4];
-        LOCATION: c_int = Const.location [36; 4];
-        PLAN_SOURCE: Opaque = PreparedStatement.plansource [64; 4];
-        CONTEXT: Opaque = CachedPlanSource.context [80, 80, 80, 104];
-        QUERIES: Opaque = CachedPlanSource.query_list [88, 88, 88, 112];
+        TAG: c_int = Node.type [0; 5];
+        SOURCE_TEXT: Text = ParseState.p_sourcetext [8; 5];
+        UTILITY: Opaque = Query.utilityStmt [32; 5];
+        CALLED: Opaque = CallStmt.funcexpr [16; 5];
+        LENGTH: c_int = Const.constlen [16; 5];
+        VALUE: usize = Const.constvalue [24; 5];
+        IS_NULL: bool = Const.constisnull [32; 5];
+        IS_BY_VALUE: bool = Const.constbyval [33; 5];
+        LOCATION: c_int = Const.location [36; 5];
+        PLAN_SOURCE: Opaque = PreparedStatement.plansource [64; 5];
+        CONTEXT: Opaque = CachedPlanSource.context [80, 80, 80, 104, 104];
+        QUERIES: Opaque = CachedPlanSource.query_list [88, 88, 88, 112, 112];
     }
 }
 

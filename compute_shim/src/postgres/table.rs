@@ -19,8 +19,8 @@ use super::{MAJORS, Opaque, major, program};
 ///         ForEachLWLockHeldByMe: ForEach, is Optional;         // see Status
 ///     }
 ///     constants { PGC_SIGHUP: c_int = 2; }
-///     versioned { QUERY_TAG: c_int = "T_Query" [236, 58, 66, 67]; }      // QUERY_TAG.get()
-///     fields { UTILITY: Opaque = Query.utilityStmt [32; 4]; }            // UTILITY.of(pointer)
+///     versioned { QUERY_TAG: c_int = "T_Query" [236, 58, 66, 67, 67]; }  // QUERY_TAG.get()
+///     fields { UTILITY: Opaque = Query.utilityStmt [32; 5]; }            // UTILITY.of(pointer)
 ///     structs { NullableDatum { value: usize, isnull: bool, } }          // all fields, with their names in C
 ///     facts { "sizeof(sigjmp_buf) <= 512" }
 /// }

@@ -14,11 +14,11 @@ declare! {
         BGW_NEVER_RESTART: c_int = -1;
     }
     fields {
-        NAME: c_char = BackgroundWorker.bgw_name [0; 4];
-        KIND: c_char = BackgroundWorker.bgw_type [96; 4];
-        RESTART_SECONDS: c_int = BackgroundWorker.bgw_restart_time [200; 4];
-        LIBRARY: c_char = BackgroundWorker.bgw_library_name [204; 4];
-        NOTIFIED: c_int = BackgroundWorker.bgw_notify_pid [536, 536, 1464, 1464];
+        NAME: c_char = BackgroundWorker.bgw_name [0; 5];
+        KIND: c_char = BackgroundWorker.bgw_type [96; 5];
+        RESTART_SECONDS: c_int = BackgroundWorker.bgw_restart_time [200; 5];
+        LIBRARY: c_char = BackgroundWorker.bgw_library_name [204; 5];
+        NOTIFIED: c_int = BackgroundWorker.bgw_notify_pid [536, 536, 1464, 1464, 1464];
     }
 }
 

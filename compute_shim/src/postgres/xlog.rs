@@ -17,7 +17,8 @@ declare! {
         standbyState: *const c_int;
         MyReplicationSlot: *const Opaque;
         ReplicationSlotMarkDirty: unsafe extern "C" fn();
-        replorigin_session_origin: *const u16;
+        replorigin_session_origin: *const u16, in ..19;
+        replorigin_xact_state: Opaque, in 19..;
         get_backup_status: unsafe extern "C" fn() -> c_int;
     }
     constants {
@@ -25,7 +26,13 @@ declare! {
         STANDBY_DISABLED: c_int = 0;
         SESSION_BACKUP_NONE: c_int = 0;
     }
-    facts { "InvalidRepOriginId == 0" }
+    facts { "InvalidReplOriginId == 0" "
+        #if PG_VERSION_NUM < 190000
+        true
+        #else
+        offsetof(ReplOriginXactState, origin) == 0 && sizeof(ReplOriginId) == 2
+        #endif
+    " }
 }
 
 /// For processes that have Postgres's shared memory. False in other programs.
@@ -72,8 +79,14 @@ pub(crate) fn mark_slot_dirty() {
 }
 
 pub(crate) fn has_replication_origin() -> bool {
-    // SAFETY: a static variable.
-    unsafe { replorigin_session_origin.read() != 0 }
+    let origin = replorigin_session_origin.find();
+    // SAFETY: a static variable, or the first field of one.
+    unsafe {
+        origin
+            .unwrap_or_else(|| replorigin_xact_state.cast_const().cast())
+            .read()
+            != 0
+    }
 }
 
 /// Whether this session has started a backup.

@@ -87,7 +87,7 @@ fn upgraded_copy(compute: &Compute) -> Cluster {
         arguments: vec!["--locale=C.UTF-8".to_owned()],
         ..InitOptions::default()
     };
-    let new = Cluster::init_with(&Installation::newest(), &options);
+    let new = Cluster::init_with(&Installation::upgrading_18(), &options);
     std::fs::write(new.data_dir().join("postgresql.auto.conf"), "autovacuum = off\n").unwrap();
     let mut upgrade = new.installation().program("pg_upgrade");
     upgrade
@@ -156,7 +156,12 @@ fn records_of_two_versions_survive_every_operation() {
     let starts = Cell::new(0);
     let compute = |cluster: &Deployment, name: &str| {
         let directory = cluster.path(&format!("new-{}", starts.replace(starts.get() + 1)));
-        Compute::start(&Installation::newest(), &cluster.connect(name), &directory, &[])
+        Compute::start(
+            &Installation::upgrading_18(),
+            &cluster.connect(name),
+            &directory,
+            &[],
+        )
     };
     stock.start(&["fsync=off"]);
     let check_and_write = |cluster: &Deployment, name: &str, when: &str| {

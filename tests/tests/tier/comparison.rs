@@ -240,7 +240,7 @@ pub const IDLE: [&str; 2] = ["--set=shared_buffers=256MB", "--set=bgwriter_lru_m
 
 /// Test 6: after everything that SQL does, every block equals the primary's own file.
 #[test]
-#[ignore = "a further version, beside versions::postgres_18_with_data_checksums: run ./test --full"]
+#[ignore = "a further version, beside versions::postgres_19_with_data_checksums: run ./test --full"]
 fn every_page_equals_the_primary_after_load_and_ddl() {
     let tier = Tier::start(&Shape::default());
     let settings = [workload::SETTINGS, IDLE].concat();

@@ -50,7 +50,7 @@ fn an_operator_branches_restores_finds_a_hot_page_and_sees_a_failover() {
 fn an_operator_switches_to_a_new_major_version() {
     let cluster = Deployment::start(settings(None), &["s1", "p101", "a1"]);
     cluster.create_tenant("acme", 1);
-    major_upgrade::install_18(&cluster, &Installation::newest().bin_dir);
+    major_upgrade::install_18(&cluster, &Installation::upgrading_18().bin_dir);
     drive(
         "upgrade.js",
         &json!({ "url": format!("http://{}", cluster.process("c1").admin) }),

@@ -72,6 +72,7 @@ mod operator_mistakes;
 mod package;
 mod pageserver_loss;
 mod pageserver_outage;
+mod postgres_19;
 mod prewarm;
 mod queries;
 mod ranged_reads;

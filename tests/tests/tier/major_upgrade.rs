@@ -120,7 +120,7 @@ fn assert_mentions(messages: &str, expected: &[&str]) {
 
 #[test]
 fn main_is_checked_rehearsed_switched_and_taken_back() {
-    let (local, new, space) = (Local::new(), Installation::newest(), temp_dir());
+    let (local, new, space) = (Local::new(), Installation::upgrading_18(), temp_dir());
     let up = local.start();
     let main = up.connection.clone();
     for statement in [

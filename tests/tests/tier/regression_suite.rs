@@ -1,11 +1,11 @@
 //! Postgres's own regression suite, run through the tier: its answers must be what the suite expects, after each group
 //! of tests every page must equal the primary's file, and the next group starts on a compute with an empty cache.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use lakebed_pgtest::{Cluster, InitOptions, Installation, as_postgres, is_full_run, temp_dir};
+use lakebed_pgtest::{Cluster, InitOptions, Installation, as_postgres, free_port, is_full_run, temp_dir};
 use lakebed_tests::comparison::{Writer, compare};
 use lakebed_tests::pages::Pages;
 use lakebed_tests::recovery::{longest_wal_directory, recover};
@@ -131,7 +131,7 @@ fn the_regression_suite_passes_and_every_page_is_right_after_each_group() {
 }
 
 /// Replays the same WAL with stock Postgres, and compares every page.
-fn assert_equals_recovery(tier: &Tier, base: &mut Cluster, at: lakebed_types::Lsn) {
+pub(crate) fn assert_equals_recovery(tier: &Tier, base: &mut Cluster, at: lakebed_types::Lsn) {
     let branch = Pages::of(tier, "main");
     let wal = longest_wal_directory(tier, &branch);
     recover(base, branch.start(), &wal, at);
@@ -151,6 +151,78 @@ const SMALL: [&str; 5] = [
     "--set=autovacuum=off",
     "--set=max_connections=100",
 ];
+
+/// Runs a whole suite of Postgres 15 on a later server, and returns the output of each test.
+fn outputs(kind: &str, server: &Installation, port: u16) -> BTreeMap<String, String> {
+    let (suites, output) = (Suite::find().server.suites(), temp_dir());
+    let (program, schedule) = match kind {
+        "regress" => ("pg_regress", "parallel_schedule"),
+        _ => ("pg_isolation_regress", "isolation_schedule"),
+    };
+    let mut command = as_postgres(&suites.join(kind).join(program));
+    command.current_dir(suites.join(kind)).args([
+        "--host=127.0.0.1".to_owned(),
+        "--user=postgres".to_owned(),
+        "--dlpath=../regress".to_owned(),
+        format!("--port={port}"),
+        format!("--schedule={schedule}"),
+        format!("--bindir={}", server.bin_dir.display()),
+        format!("--outputdir={}", output.path().display()),
+    ]);
+    // It fails, because it expects the outputs of 15.
+    let printed = command.output().expect("the suite");
+    let files = fs::read_dir(output.path().join("results")).unwrap_or_else(|_| panic!("{printed:?}"));
+    let read = |file: fs::DirEntry| {
+        let text = String::from_utf8_lossy(&fs::read(file.path()).unwrap()).into_owned();
+        let name = file.file_name().to_string_lossy().into_owned();
+        (name, text.replace(output.path().to_str().unwrap(), ""))
+    };
+    files.map(|file| read(file.unwrap())).collect()
+}
+
+/// Postgres 19 comes without its suites.
+#[test]
+#[ignore = "runs both suites twice: run ./test --full"]
+fn the_suites_give_the_same_output_as_on_stock_19() {
+    let postgres = Installation::newest();
+    let mut base = Cluster::init_with(&postgres, &InitOptions::default());
+    let shape = Shape {
+        postgres: postgres.clone(),
+        ..Shape::lean()
+    };
+    let (tier, mut stock, port) = (
+        Tier::start_from(&shape, Some(&base.data_dir())),
+        base.copy(),
+        free_port(),
+    );
+    let compute = tier.compute_with("main", "main", &SETTINGS);
+    let settings = SETTINGS.map(|setting| setting.trim_start_matches("--set="));
+    stock.start_on(port, &[&settings[..], &["fsync=off"]].concat());
+    let mut differences = Vec::new();
+    for kind in ["regress", "isolation"] {
+        let (ours, theirs) = (
+            outputs(kind, &postgres, compute.port),
+            outputs(kind, &postgres, port),
+        );
+        assert!(
+            ours.len() > 100 && ours.keys().eq(theirs.keys()),
+            "{:?}",
+            ours.keys()
+        );
+        println!("{kind}: {} tests", ours.len());
+        for (name, own) in ours.iter().filter(|(name, own)| **own != theirs[*name]) {
+            let first = own
+                .lines()
+                .zip(theirs[name].lines())
+                .find(|(own, other)| own != other);
+            differences.push(format!("{name}: {first:?}"));
+        }
+    }
+    let (at, _) = quiet_position(&compute);
+    compute.stop();
+    assert_equals_recovery(&tier, &mut base, at);
+    assert!(differences.is_empty(), "{differences:#?}");
+}
 
 #[test]
 fn the_regression_suite_passes_while_pages_come_and_go() {

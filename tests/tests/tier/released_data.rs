@@ -151,7 +151,7 @@ fn the_data_directory_of_4170961_is_served_with_its_records() {
         let mut command = up_command(&directory, free_port());
         command.env(
             "PATH",
-            format!("{}:/usr/bin:/bin", Installation::newest().bin_dir.display()),
+            format!("{}:/usr/bin:/bin", Installation::need(18, 7).bin_dir.display()),
         );
         Up::run(command, &directory)
     };

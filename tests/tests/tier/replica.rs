@@ -29,7 +29,7 @@ fn tier_of(postgres: &Installation) -> Tier {
 fn on_every_major(test: impl Fn(&Installation) + Sync) {
     Installation::each(&test);
     if !is_full_run() {
-        for postgres in [Installation::need(16, 14), Installation::need(17, 10)] {
+        for postgres in [(16, 16), (17, 10), (18, 7)].map(|(major, minor)| Installation::need(major, minor)) {
             println!("Postgres {postgres}");
             test(&postgres);
         }
@@ -106,7 +106,7 @@ fn assert_stays_read_only(replica: &Compute) {
 
 #[test]
 fn a_fixed_replica_shows_one_lsn_or_time_and_cannot_write() {
-    Installation::need(16, 14).or_each(|postgres| {
+    Installation::need(16, 16).or_each(|postgres| {
         const SUM: &str = "select count(*), sum(i) from t";
         let tier = tier_of(postgres);
         let primary = tier.compute_with("main", "primary", PREPARED);
@@ -126,7 +126,10 @@ fn a_fixed_replica_shows_one_lsn_or_time_and_cannot_write() {
         // Before the child's own history, and inside a record.
         let replica = tier.compute_with("child", "fixed", &[&format!("--at-lsn={}", Lsn(lsn.0 + 9))]);
         assert_eq!(replica.sql(&[SUM]), expected);
-        assert_eq!(replica.sql(&["select pg_last_wal_replay_lsn()"]), lsn.to_string());
+        assert_eq!(
+            replica.sql(&["select pg_last_wal_replay_lsn()"]).parse().ok(),
+            Some(lsn)
+        );
         let status =
             json!({"mode": "fixed", "replay_lsn": lsn.to_string(), "lag_bytes": null, "lag_seconds": null});
         assert_eq!(replica.status()["replica"], status);

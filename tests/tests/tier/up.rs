@@ -325,7 +325,7 @@ fn up_serves_another_version_and_starts_computes_of_a_second() {
     let (own, other) = (Installation::newest(), Installation::default_15());
     let up = Up::start_with(&own, &directory, port);
     up.sql("create table t as select generate_series(1, 1000) n");
-    assert!(up.sql("show server_version").starts_with("18."));
+    assert!(up.sql("show server_version").starts_with("19."));
 
     let of_other = format!("--pg-bin={}", other.bin_dir.display());
     lakebed(&["tenant", "create", "other", &of_other, &dir]);
@@ -338,7 +338,7 @@ fn up_serves_another_version_and_starts_computes_of_a_second() {
     };
     let said = refused(&mut start(&[&format!("--pg-bin={}", own.bin_dir.display())]));
     assert!(
-        said.contains("branch other/main was made by Postgres 15") && said.contains("is Postgres 18"),
+        said.contains("branch other/main was made by Postgres 15") && said.contains("is Postgres 19"),
         "{said}"
     );
     let started = run(&mut start(&[&of_other]));

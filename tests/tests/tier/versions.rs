@@ -1,4 +1,4 @@
-//! Postgres 16, 17 and 18 on the tier, each as 15 is everywhere else, and side by side.
+//! Postgres 16 to 19 on the tier, each as 15 is everywhere else, and side by side.
 //!
 //! `tests/postgres-builds` provides them.
 
@@ -164,28 +164,34 @@ fn checksums_hold(tier: &Tier, compute: &Compute) {
 #[test]
 #[ignore = "a further version: run ./test --full"]
 fn postgres_16() {
-    serves(&Installation::need(16, 14), None, &[]);
+    serves(&Installation::need(16, 16), None, &[]);
 }
 
 #[test]
 #[ignore = "a further version: run ./test --full"]
 fn postgres_17() {
     serves(
-        &Installation::need(17, 11),
+        &Installation::need(17, 12),
         None,
         &["--set=io_combine_limit=256kB"],
     );
 }
 
 #[test]
-#[ignore = "18 without its default checksums: run ./test --full"]
+#[ignore = "a further version: run ./test --full"]
 fn postgres_18() {
+    serves(&Installation::need(18, 7), None, &[]);
+}
+
+#[test]
+#[ignore = "19 without its default checksums: run ./test --full"]
+fn postgres_19() {
     serves(&Installation::newest(), None, &[]);
 }
 
-/// What `initdb` of 18 makes by default, and reads and writes by processes of their own.
+/// What `initdb` of 19 makes by default, and reads and writes by processes of their own.
 #[test]
-fn postgres_18_with_data_checksums() {
+fn postgres_19_with_data_checksums() {
     let postgres = Installation::newest();
     let options = InitOptions {
         data_checksums: true,
@@ -201,7 +207,7 @@ fn postgres_18_with_data_checksums() {
         Some(&cluster),
         &[
             "--set=io_method=worker",
-            "--set=io_workers=4",
+            "--set=io_min_workers=4",
             "--set=file_copy_method=clone",
         ],
     );
@@ -353,7 +359,7 @@ fn programs_that_are_no_postgres_of_a_known_version_are_refused() {
     };
     let said = with(&odd);
     assert!(
-        said.contains("Postgres 14 is not supported, only 15 to 18"),
+        said.contains("Postgres 14 is not supported, only 15 to 19"),
         "{said}"
     );
     let said = with(&build_dir());
@@ -364,8 +370,8 @@ fn programs_that_are_no_postgres_of_a_known_version_are_refused() {
 }
 
 #[test]
-fn a_host_with_only_postgres_19_is_told_which_versions_are_supported() {
-    const REFUSAL: &str = "Postgres 19 is not supported, only 15 to 18";
+fn a_host_with_only_postgres_20_is_told_which_versions_are_supported() {
+    const REFUSAL: &str = "Postgres 20 is not supported, only 15 to 19";
     let tier = Tier::start(&Shape {
         safekeepers: 1,
         shards: 1,
@@ -398,14 +404,14 @@ fn a_host_with_only_postgres_19_is_told_which_versions_are_supported() {
         "lakebed up --dir up",
         "lakebed up --dir up --pg-bin $BIN",
         "lakebed tenant create new",
-        "mkdir -p 19/global; touch 19/global/pg_control; echo 19 >19/PG_VERSION; lakebed tenant create new --from 19",
+        "mkdir -p 20/global; touch 20/global/pg_control; echo 20 >20/PG_VERSION; lakebed tenant create new --from 20",
         "lakebed compute --connect $LAKEBED_CONNECT --dir compute",
-        "lakebed branch upgrade new --from main --to 19",
+        "lakebed branch upgrade new --from main --to 20",
     ] {
-        let (succeeded, errors) = on_host(19, script);
+        let (succeeded, errors) = on_host(20, script);
         assert!(!succeeded && errors.contains(REFUSAL), "{script}: {errors}");
     }
-    let (_, errors) = on_host(19, without_apt);
+    let (_, errors) = on_host(20, without_apt);
     assert!(errors.contains("postgresql. There is no apt-get"), "{errors}");
     assert_eq!(on_host(17, without_apt), (true, String::new()));
 }

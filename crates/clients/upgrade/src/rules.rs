@@ -35,7 +35,8 @@ impl Rules {
         change.unicode = true;
         // The migration notes omit this: for example, the stem of "added" has changed from "ad" to "add".
         let reaches_18 = self.old < PgVersion::V18 && self.new >= PgVersion::V18;
-        change.stemmers |= reaches_18;
+        // Version 19 has another stemmer for Dutch.
+        change.stemmers |= reaches_18 || self.old <= PgVersion::V18 && self.new > PgVersion::V18;
         for now in after {
             // One that sorts by code point has a version only in some releases.
             let has_version = component(now).is_some_and(|name| name != C_UTF8);

@@ -21,7 +21,7 @@ use lakebed_scratch::Scratch;
 use lakebed_transport::Security;
 use lakebed_transport::security::CA_FILE;
 use lakebed_types::{ForkNumber, Lsn, PgVersion, RelTag};
-use lakebed_wal::control::{ControlFile, STANDBY_LIMITS};
+use lakebed_wal::control::{ControlFile, standby_defaults};
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
@@ -231,7 +231,7 @@ async fn convert(
     report_extension_files(&old)?;
     let review = Review::begin(programs).await?;
     let globals = &review.globals;
-    report_losses(globals, &configuration, from);
+    report_losses(globals, &configuration, (from, to));
     if from < PgVersion::V18 && to >= PgVersion::V18 {
         notify(configuration.keep_origin_limit(globals.subscriptions.len() + globals.origins.len()));
     }
@@ -295,7 +295,8 @@ fn report_extension_files(data: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn report_losses(globals: &Globals, configuration: &BranchConfiguration, old: PgVersion) {
+fn report_losses(globals: &Globals, configuration: &BranchConfiguration, (old, new): (PgVersion, PgVersion)) {
+    let reaches_19 = old <= PgVersion::V18 && new > PgVersion::V18;
     let subscriptions = format!(
         "before version 17, pg_upgrade disables subscriptions and forgets their progress, so enable and \
          resynchronize them: {:?}",
@@ -318,6 +319,10 @@ fn report_losses(globals: &Globals, configuration: &BranchConfiguration, old: Pg
             !configuration.get("synchronous_standby_names").is_empty(),
             "synchronous_standby_names stays set, so commits on an active branch wait until its outside standbys are rebuilt",
         ),
+        (
+            reaches_19 && !configuration.get("max_locks_per_transaction").is_empty(),
+            "from version 19 on, max_locks_per_transaction must be twice as high for the same number of locks",
+        ),
     ] {
         if applies {
             report(Report::Notice(text.to_owned()));
@@ -332,7 +337,7 @@ fn forget_temporary_server(data: &Path, old: &ControlFile) -> anyhow::Result<()>
     // `wal_level = replica` and `wal_log_hints = off` come first.
     let defaults = [1, 0]
         .into_iter()
-        .chain(STANDBY_LIMITS.map(|(_, default)| default));
+        .chain(standby_defaults(control.version()).map(|(_, default)| default));
     let defaults: Vec<u8> = defaults.flat_map(u32::to_le_bytes).collect();
     control.set_parameters(defaults[..].try_into()?);
     // The pages of unlogged GiST indexes have LSNs from this counter.

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use lakebed_types::{PageKey, PgVersion, SlruKind};
 use lakebed_wal::clean_stop::{NOOP, StopRecord};
 use lakebed_wal::commit_time::unix_micros;
-use lakebed_wal::control::{CHECKPOINT_BYTES, Checkpoint};
+use lakebed_wal::control::WholeCheckpoint;
 use lakebed_wal::full_page_writes;
 use lakebed_wal::map_page::MapPage;
 use lakebed_wal::record::DecodedRecord;
@@ -23,24 +23,23 @@ const RESTORE_POINT: u8 = 0x70;
 pub(crate) const END_OF_RECOVERY: u8 = 0x90;
 /// Since Postgres 17: marks where the next checkpoint's redo begins.
 pub(crate) const CHECKPOINT_REDO: u8 = 0xe0;
+/// Since Postgres 19: the first logical slot was created, or the last one dropped.
+pub(crate) const LOGICAL_DECODING_CHANGE: u8 = 0xf0;
 
 const FIRST_NORMAL_XID: u32 = 3;
 /// `WAL_LEVEL_LOGICAL`.
 const MAX_WAL_LEVEL: u32 = 2;
 const RESTORE_POINT_NAME_BYTES: usize = 64;
 
-pub(crate) fn parse_checkpoint(record: &DecodedRecord) -> Result<Checkpoint, Rule> {
-    let bytes: &[u8; CHECKPOINT_BYTES] = record
-        .main_data
-        .as_ref()
-        .try_into()
-        .map_err(|_| "a checkpoint does not have 88 bytes")?;
-    let checkpoint = Checkpoint::decode(bytes, record.version);
+pub(crate) fn parse_checkpoint(record: &DecodedRecord) -> Result<WholeCheckpoint, Rule> {
+    let whole = WholeCheckpoint::decode(&record.main_data, record.version);
+    let whole = whole.ok_or("a checkpoint has the wrong length")?;
+    let checkpoint = whole.common;
     if (checkpoint.next_xid as u32) < FIRST_NORMAL_XID || checkpoint.oldest_multi == 0 {
         return Err("a counter of a checkpoint is one that is never used");
     }
     wal_level(checkpoint.wal_level)?;
-    Ok(checkpoint)
+    Ok(whole)
 }
 
 pub(crate) fn parse_next_oid(record: &DecodedRecord) -> Result<u32, Rule> {
@@ -50,7 +49,8 @@ pub(crate) fn parse_next_oid(record: &DecodedRecord) -> Result<u32, Rule> {
     Ok(oid)
 }
 
-pub(crate) fn parse_full_page_writes(record: &DecodedRecord) -> Result<bool, Rule> {
+/// Of `full_page_writes`, or of logical decoding.
+pub(crate) fn parse_switch(record: &DecodedRecord) -> Result<bool, Rule> {
     let mut data = Reader::new(&record.main_data);
     let on = data.bool()?;
     data.end()?;
@@ -131,7 +131,7 @@ pub(crate) fn effects(record: &DecodedRecord, record_type: u8, effects: &mut Eff
             CatalogueChange::ParametersChanged(parameters)
         }
         full_page_writes::CHANGE => CatalogueChange::FullPageWrites {
-            on: parse_full_page_writes(record)?,
+            on: parse_switch(record)?,
         },
         NOOP => CatalogueChange::CleanStop(match StopRecord::decode(&record.main_data)? {
             None => {
@@ -155,6 +155,7 @@ pub(crate) fn effects(record: &DecodedRecord, record_type: u8, effects: &mut Eff
         NEXT_OID => return parse_next_oid(record).map(drop),
         END_OF_RECOVERY => return parse_end_of_recovery(record).map(drop),
         CHECKPOINT_REDO => return parse_checkpoint_redo(record).map(drop),
+        LOGICAL_DECODING_CHANGE => return parse_switch(record).map(drop),
         _ => return Ok(()),
     };
     effects.catalogue.push(change);

@@ -10,10 +10,13 @@
 //! * subtransactions named by assignment records count as seen.
 //!
 //! Stored form, little-endian: version u8 (1), flags u8 (bit 0 commit timestamps), then the 88 bytes of a checkpoint
-//! as [`Checkpoint::encode`] lays them out.
+//! as [`Checkpoint::encode`] lays them out. Version 2 is for the states that only Postgres 19 has: bit 1 of the flags is
+//! logical decoding, and the high half of the next member's offset is in the checkpoint's padding, at its bytes 60..64.
+
+use std::ops::Range;
 
 use lakebed_types::{Lsn, PgVersion, SlruKind};
-use lakebed_wal::control::{CHECKPOINT_BYTES, Checkpoint};
+use lakebed_wal::control::{CHECKPOINT_BYTES, Checkpoint, WholeCheckpoint};
 use lakebed_wal::full_page_writes;
 use lakebed_wal::record::DecodedRecord;
 
@@ -22,8 +25,9 @@ use crate::interpret::known_type;
 use crate::slru::{wrapped_precedes, xid_precedes};
 use crate::{checkpoints, multixact, rmgr, slru_records, twophase, xact};
 
-const VERSION: u8 = 1;
 const FLAG_COMMIT_TS: u8 = 1;
+const FLAG_LOGICAL_DECODING: u8 = 2;
+const MEMBER_EPOCH: Range<usize> = 62..66;
 const ENCODED_BYTES: usize = 2 + CHECKPOINT_BYTES;
 const FIRST_NORMAL_XID: u32 = 3;
 
@@ -31,13 +35,15 @@ const FIRST_NORMAL_XID: u32 = 3;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ControlState {
     checkpoint: Checkpoint,
+    member_epoch: u32,
+    logical_decoding: bool,
     commit_ts_active: bool,
 }
 
 /// Stored bytes that are no control state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{bytes} bytes of version {version} are not a control state: expected {ENCODED_BYTES} of version {VERSION}"
+    "{bytes} bytes of version {version} are not a control state: expected {ENCODED_BYTES} of version 1 or 2"
 )]
 pub struct ControlStateError {
     bytes: usize,
@@ -50,9 +56,16 @@ impl ControlState {
 
     /// The state at a checkpoint. Commit timestamps are on exactly when a checkpoint has an oldest one.
     pub fn from_checkpoint(checkpoint: &Checkpoint) -> ControlState {
+        ControlState::from_whole_checkpoint(&(*checkpoint).into())
+    }
+
+    /// The same for any version of Postgres.
+    pub fn from_whole_checkpoint(whole: &WholeCheckpoint) -> ControlState {
         ControlState {
-            checkpoint: *checkpoint,
-            commit_ts_active: checkpoint.oldest_commit_ts_xid != 0,
+            checkpoint: whole.common,
+            member_epoch: whole.member_epoch,
+            logical_decoding: whole.logical_decoding,
+            commit_ts_active: whole.common.oldest_commit_ts_xid != 0,
         }
     }
 
@@ -60,6 +73,13 @@ impl ControlState {
     /// the caller to replace.
     pub fn to_checkpoint(&self) -> Checkpoint {
         self.checkpoint
+    }
+
+    /// The same for any version of Postgres.
+    pub fn to_whole_checkpoint(&self) -> WholeCheckpoint {
+        let mut whole = WholeCheckpoint::from(self.checkpoint);
+        (whole.member_epoch, whole.logical_decoding) = (self.member_epoch, self.logical_decoding);
+        whole
     }
 
     /// Whether commits store their time in `pg_commit_ts`.
@@ -75,9 +95,12 @@ impl ControlState {
     /// The stored form.
     pub fn encode(&self) -> [u8; ENCODED_BYTES] {
         let mut out = [0; ENCODED_BYTES];
-        out[0] = VERSION;
-        out[1] = if self.commit_ts_active { FLAG_COMMIT_TS } else { 0 };
+        let flag = |is_set, flag| if is_set { flag } else { 0 };
+        out[0] = 1 + u8::from(self.logical_decoding || self.member_epoch != 0);
+        out[1] =
+            flag(self.commit_ts_active, FLAG_COMMIT_TS) | flag(self.logical_decoding, FLAG_LOGICAL_DECODING);
         out[2..].copy_from_slice(&self.checkpoint.encode());
+        out[MEMBER_EPOCH].copy_from_slice(&self.member_epoch.to_le_bytes());
         out
     }
 
@@ -90,8 +113,10 @@ impl ControlState {
         let stored: &[u8; ENCODED_BYTES] = bytes.try_into().map_err(|_| error)?;
         let checkpoint: &[u8; CHECKPOINT_BYTES] = stored.last_chunk().ok_or(error)?;
         let state = ControlState {
-            // The newest layout has every field; those that the server's version lacks are 0.
+            // This layout has every field; those that the server's version lacks are 0.
             checkpoint: Checkpoint::decode(checkpoint, PgVersion::V18),
+            member_epoch: u32::from_le_bytes(stored[MEMBER_EPOCH].try_into().map_err(|_| error)?),
+            logical_decoding: stored[1] & FLAG_LOGICAL_DECODING != 0,
             commit_ts_active: stored[1] & FLAG_COMMIT_TS != 0,
         };
         if state.encode() == *stored {
@@ -168,7 +193,10 @@ impl ControlState {
             }
             rmgr::MULTIXACT if record_type == multixact::CREATE_ID => {
                 let created = multixact::parse_create(record)?;
-                self.raise_next_multi(created.multi.wrapping_add(1), created.end_offset());
+                // Earlier versions skip the invalid ID only when they use it.
+                let first = u32::from(record.version > PgVersion::V18);
+                let next = created.multi.wrapping_add(1).max(first);
+                self.raise_next_multi(record.version, next, created.end_offset(record.version));
                 self.see_all(created.members.iter().map(|&(xid, _)| xid));
                 Ok(())
             }
@@ -185,8 +213,9 @@ impl ControlState {
     fn apply_xlog(&mut self, record: &DecodedRecord, record_type: u8) -> Result<(), Rule> {
         match record_type {
             checkpoints::CHECKPOINT_SHUTDOWN => {
-                let told = checkpoints::parse_checkpoint(record)?;
-                let own = &mut self.checkpoint;
+                let whole = checkpoints::parse_checkpoint(record)?;
+                (self.member_epoch, self.logical_decoding) = (whole.member_epoch, whole.logical_decoding);
+                let (own, told) = (&mut self.checkpoint, whole.common);
                 own.next_xid = told.next_xid;
                 own.next_oid = told.next_oid;
                 own.next_multi = told.next_multi;
@@ -197,15 +226,20 @@ impl ControlState {
             }
             checkpoints::CHECKPOINT_ONLINE => {
                 // Its oid counter is from the checkpoint's beginning and may be older than the last NEXT_OID record.
-                let told = checkpoints::parse_checkpoint(record)?;
+                // The same holds for the status of logical decoding.
+                let whole = checkpoints::parse_checkpoint(record)?;
+                let told = whole.common;
                 self.checkpoint.next_xid = self.checkpoint.next_xid.max(told.next_xid);
-                self.raise_next_multi(told.next_multi, told.next_multi_offset);
+                self.raise_next_multi(record.version, told.next_multi, whole.next_member());
                 self.raise_oldest_xid(told.oldest_xid, told.oldest_xid_db);
                 self.note_checkpoint(&told);
             }
             checkpoints::NEXT_OID => self.checkpoint.next_oid = checkpoints::parse_next_oid(record)?,
             full_page_writes::CHANGE => {
-                self.checkpoint.full_page_writes = checkpoints::parse_full_page_writes(record)?;
+                self.checkpoint.full_page_writes = checkpoints::parse_switch(record)?;
+            }
+            checkpoints::LOGICAL_DECODING_CHANGE => {
+                self.logical_decoding = checkpoints::parse_switch(record)?
             }
             checkpoints::END_OF_RECOVERY => {
                 let told = checkpoints::parse_end_of_recovery(record)?;
@@ -285,12 +319,16 @@ impl ControlState {
         }
     }
 
-    fn raise_next_multi(&mut self, multi: u32, offset: u32) {
+    fn raise_next_multi(&mut self, version: PgVersion, multi: u32, offset: u64) {
         if wrapped_precedes(self.checkpoint.next_multi, multi) {
             self.checkpoint.next_multi = multi;
         }
-        if wrapped_precedes(self.checkpoint.next_multi_offset, offset) {
-            self.checkpoint.next_multi_offset = offset;
+        let is_later = match version > PgVersion::V18 {
+            true => self.to_whole_checkpoint().next_member() < offset,
+            false => wrapped_precedes(self.checkpoint.next_multi_offset, offset as u32),
+        };
+        if is_later {
+            (self.member_epoch, self.checkpoint.next_multi_offset) = ((offset >> 32) as u32, offset as u32);
         }
     }
 
@@ -313,6 +351,7 @@ pub(crate) fn changes_more_than_xid(record: &DecodedRecord) -> bool {
                 | full_page_writes::CHANGE
                 | checkpoints::END_OF_RECOVERY
                 | checkpoints::CHECKPOINT_REDO
+                | checkpoints::LOGICAL_DECODING_CHANGE
         ),
         rmgr::TRANSACTION | rmgr::CLOG | rmgr::COMMIT_TS | rmgr::MULTIXACT => true,
         _ => false,

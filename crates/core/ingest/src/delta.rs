@@ -54,7 +54,7 @@ pub enum SlruDelta {
     },
     /// `pg_multixact/offsets`: where the members of multixacts begin.
     MultiOffsetsSet {
-        /// Multixact ids modulo 2048, and their offset.
+        /// Multixact ids modulo 2048, and their offset. An offset of Postgres 19 takes two slots.
         entries: Vec<(u16, u32)>,
     },
     /// `pg_multixact/members`: members in neighbouring slots.

@@ -4,7 +4,7 @@
 //! the map's page is a matter of the release that wrote it: from 17.11 and 18.6 on a record names it when a bit was in
 //! fact cleared, others never do. A record that names a map page says all with it, and is left to page redo; one that
 //! names none clears the bits of every heap page that its flags are about. `heap_redo` of the newest releases does the
-//! same, as it must be able to replay what older ones wrote. Setting bits is a record of its own that names the page.
+//! same, as it must be able to replay what older ones wrote. A record that sets bits always names the page.
 //!
 //! `XLOG_HEAP2_REWRITE` is here as well: the one heap record that changes a file which is no relation.
 

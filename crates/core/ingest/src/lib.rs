@@ -1,4 +1,4 @@
-//! What one WAL record of Postgres 15 to 18 changes outside of the bytes of relation pages. No IO, no clock.
+//! What one WAL record of Postgres 15 to 19 changes outside of the bytes of relation pages. No IO, no clock.
 //!
 //! Replaying a record has two halves. The sibling crate `redo` changes relation pages. This crate does the rest:
 //!

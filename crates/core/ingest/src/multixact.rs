@@ -6,14 +6,14 @@
 //! deltas in the order of its WAL, and the one offset that the late zeroing wipes is stored again by the next
 //! multixact's own record, or by Postgres when it starts.
 
-use lakebed_types::SlruKind;
+use lakebed_types::{PageKey, PgVersion, SlruKind};
 use lakebed_wal::record::DecodedRecord;
 
 use crate::delta::{MAX_MEMBER_STATUS, SlruDelta};
 use crate::effects::{CatalogueChange, Effects};
 use crate::error::Rule;
 use crate::reader::Reader;
-use crate::slru::{MEMBERS_PER_PAGE, OFFSETS_PER_PAGE, PAGES_PER_SEGMENT, SlruCut, locate};
+use crate::slru::{MEMBERS_PER_PAGE, PAGES_PER_SEGMENT, SlruCut, entries_per_page_in};
 
 pub(crate) const ZERO_OFFSETS_PAGE: u8 = 0x00;
 pub(crate) const ZERO_MEMBERS_PAGE: u8 = 0x10;
@@ -26,17 +26,32 @@ const FIRST_MULTI: u32 = 1;
 pub(crate) struct Created {
     pub(crate) multi: u32,
     /// Where its members begin.
-    pub(crate) offset: u32,
+    pub(crate) offset: u64,
     /// Transaction id and status.
     pub(crate) members: Vec<(u32, u8)>,
 }
 
 impl Created {
     /// Where the next one's members may begin.
-    pub(crate) fn end_offset(&self) -> u32 {
-        // A record has less than 2^30 bytes.
-        self.offset.wrapping_add(self.members.len() as u32)
+    pub(crate) fn end_offset(&self, version: PgVersion) -> u64 {
+        self.offset.wrapping_add(self.members.len() as u64) & last_offset(version)
     }
+}
+
+/// Before Postgres 19, offsets wrap around after this one.
+fn last_offset(version: PgVersion) -> u64 {
+    if version > PgVersion::V18 {
+        u64::MAX
+    } else {
+        u32::MAX.into()
+    }
+}
+
+/// The page that holds an entry, and the entry's slot in it.
+fn locate(version: PgVersion, kind: SlruKind, entry: u64) -> (PageKey, u16) {
+    let per_page = entries_per_page_in(version, kind);
+    let page = entry / per_page;
+    (PageKey::Slru { kind, page }, (entry % per_page) as u16)
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,13 +59,19 @@ pub(crate) struct Truncated {
     pub(crate) oldest_multi_db: u32,
     /// The oldest multixact that stays.
     pub(crate) oldest_multi: u32,
-    first_member: u32,
-    end_member: u32,
+    first_member: u64,
+    end_member: u64,
 }
 
 pub(crate) fn parse_create(record: &DecodedRecord) -> Result<Created, Rule> {
     let mut data = Reader::new(&record.main_data);
-    let (multi, offset) = (data.u32()?, data.u32()?);
+    let multi = data.u32()?;
+    let offset = if record.version > PgVersion::V18 {
+        data.skip(4)?; // padding of the C structure
+        data.u64()?
+    } else {
+        data.u32()?.into()
+    };
     if multi < FIRST_MULTI {
         return Err("a multixact id is zero");
     }
@@ -77,12 +98,17 @@ pub(crate) fn parse_create(record: &DecodedRecord) -> Result<Created, Rule> {
 pub(crate) fn parse_truncate(record: &DecodedRecord) -> Result<Truncated, Rule> {
     let mut data = Reader::new(&record.main_data);
     let oldest_multi_db = data.u32()?;
-    data.u32()?; // where the range of offsets begins: nobody needs it
+    let (oldest_multi, first_member, end_member) = if record.version > PgVersion::V18 {
+        (data.u32()?, 0, data.u64()?)
+    } else {
+        data.u32()?; // where the range of offsets begins: nobody needs it
+        (data.u32()?, data.u32()?.into(), data.u32()?.into())
+    };
     let truncated = Truncated {
         oldest_multi_db,
-        oldest_multi: data.u32()?,
-        first_member: data.u32()?,
-        end_member: data.u32()?,
+        oldest_multi,
+        first_member,
+        end_member,
     };
     data.end()?;
     if truncated.oldest_multi < FIRST_MULTI {
@@ -104,12 +130,12 @@ pub(crate) fn effects(record: &DecodedRecord, record_type: u8, effects: &mut Eff
         }
         CREATE_ID => {
             let created = parse_create(record)?;
-            store_offsets(&created, effects);
-            store_members(&created, effects);
+            store_offsets(record.version, &created, effects);
+            store_members(record.version, &created, effects);
         }
         _ => {
             let truncated = parse_truncate(record)?;
-            let segment = |member: u32| u64::from(member / MEMBERS_PER_PAGE) / PAGES_PER_SEGMENT;
+            let segment = |member: u64| member / u64::from(MEMBERS_PER_PAGE) / PAGES_PER_SEGMENT;
             effects.catalogue.push(CatalogueChange::SlruTruncated {
                 kind: SlruKind::MultiXactMembers,
                 cut: SlruCut::Segments {
@@ -124,49 +150,66 @@ pub(crate) fn effects(record: &DecodedRecord, record_type: u8, effects: &mut Eff
             };
             effects.catalogue.push(CatalogueChange::SlruTruncated {
                 kind: SlruKind::MultiXactOffsets,
-                cut: SlruCut::Before {
-                    page: u64::from(before / OFFSETS_PER_PAGE),
-                },
+                cut: offsets_before(record.version, before),
             });
         }
     }
     Ok(())
 }
 
+/// The segments of offsets whose pages are all less than half the circle of IDs behind that of `multi`.
+fn offsets_before(version: PgVersion, multi: u32) -> SlruCut {
+    let per_page = entries_per_page_in(version, SlruKind::MultiXactOffsets);
+    let page = u64::from(multi) / per_page;
+    if version <= PgVersion::V18 {
+        return SlruCut::Before { page };
+    }
+    // That variant assumes the pages of the earlier versions.
+    let (segments, end) = ((1 << 32) / per_page / PAGES_PER_SEGMENT, page / PAGES_PER_SEGMENT);
+    SlruCut::Segments {
+        first: (end + segments / 2 + 1) % segments,
+        end,
+    }
+}
+
 /// The offset of this multixact and of the next: the one after the last is the first, and offset 0 is never used.
-fn store_offsets(created: &Created, effects: &mut Effects) {
+fn store_offsets(version: PgVersion, created: &Created, effects: &mut Effects) {
+    let place = |multi: u32, offset: u64| {
+        let (page, slot) = locate(version, SlruKind::MultiXactOffsets, multi.into());
+        // An offset of eight bytes is stored as its two halves.
+        let entries = match version > PgVersion::V18 {
+            true => vec![(2 * slot, offset as u32), (2 * slot + 1, (offset >> 32) as u32)],
+            false => vec![(slot, offset as u32)],
+        };
+        (page, entries)
+    };
     let next = created.multi.wrapping_add(1).max(FIRST_MULTI);
-    let next_offset = created.end_offset().max(1);
-    let (page, slot) = locate(SlruKind::MultiXactOffsets, created.multi);
-    let (next_page, next_slot) = locate(SlruKind::MultiXactOffsets, next);
-    let (own, next) = ((slot, created.offset), (next_slot, next_offset));
+    let (page, mut entries) = place(created.multi, created.offset);
+    let (next_page, mut next) = place(next, created.end_offset(version).max(1));
     if page == next_page {
-        let entries = vec![own, next];
-        effects.slru.push((page, SlruDelta::MultiOffsetsSet { entries }));
-    } else {
-        effects
-            .slru
-            .push((page, SlruDelta::MultiOffsetsSet { entries: vec![own] }));
-        effects
-            .slru
-            .push((next_page, SlruDelta::MultiOffsetsSet { entries: vec![next] }));
+        entries.append(&mut next);
+    }
+    for (page, entries) in [(page, entries), (next_page, next)] {
+        if !entries.is_empty() {
+            effects.slru.push((page, SlruDelta::MultiOffsetsSet { entries }));
+        }
     }
 }
 
 /// Members in runs of neighbours on one page.
-fn store_members(created: &Created, effects: &mut Effects) {
+fn store_members(version: PgVersion, created: &Created, effects: &mut Effects) {
     let (mut offset, mut rest) = (created.offset, created.members.as_slice());
     while !rest.is_empty() {
-        let (page, first_slot) = locate(SlruKind::MultiXactMembers, offset);
+        let (page, first_slot) = locate(version, SlruKind::MultiXactMembers, offset);
         // The last page ends early, where the offsets begin anew.
         let room_on_page = MEMBERS_PER_PAGE - u32::from(first_slot);
-        let room = u64::from(room_on_page).min((1 << 32) - u64::from(offset));
+        let room = u64::from(room_on_page).min((last_offset(version) - offset).saturating_add(1));
         let (run, later) = rest.split_at(rest.len().min(room as usize));
         let members = run.to_vec();
         effects
             .slru
             .push((page, SlruDelta::MembersSet { first_slot, members }));
-        offset = offset.wrapping_add(run.len() as u32);
+        offset = offset.wrapping_add(run.len() as u64) & last_offset(version);
         rest = later;
     }
 }

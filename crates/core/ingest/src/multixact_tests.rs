@@ -1,8 +1,6 @@
-use lakebed_types::PageKey;
-
 use super::*;
 use crate::rmgr;
-use crate::testing::{record, words};
+use crate::testing::{record, words, written_by};
 
 fn create(multi: u32, offset: u32, members: &[(u32, u32)]) -> DecodedRecord<'static> {
     let mut data = words(&[multi, offset, members.len() as u32]);
@@ -101,6 +99,33 @@ fn truncation_keeps_the_page_before_the_oldest() {
         expected(1, 1, 40)
     );
     assert_eq!(truncate(1, 1, 1), expected(0, 0, u64::from(u32::MAX / 2048)));
+}
+
+#[test]
+fn postgres_19_has_wide_offsets_that_do_not_wrap() {
+    let of_19 = |kind, data: &[u32]| {
+        let record = written_by(PgVersion::V19, record(rmgr::MULTIXACT, kind, words(data)));
+        crate::interpret(&record).unwrap()
+    };
+    // The last ID, at the last offset of 32 bits.
+    let created = of_19(CREATE_ID, &[u32::MAX, 0, u32::MAX, 0, 2, 700, 1, 701, 5]);
+    let expected = [
+        offsets((1 << 22) - 1, &[(2046, u32::MAX), (2047, 0)]),
+        offsets(0, &[(2, 1), (3, 1)]),
+        members(2_625_285, 1035, &[(700, 1), (701, 5)]),
+    ];
+    assert_eq!(created.slru[..], expected);
+
+    let truncated = of_19(TRUNCATE_ID, &[5, 1024 * 32 * 3 + 1, 0, 1]).catalogue;
+    let is_gone = |of: SlruKind, segment: u64| {
+        truncated.iter().any(|change| {
+            matches!(change, CatalogueChange::SlruTruncated { kind, cut } if *kind == of && cut.removes(of, segment * 32))
+        })
+    };
+    let offsets = [2, 3, 65_539, 65_540, 131_071].map(|segment| is_gone(SlruKind::MultiXactOffsets, segment));
+    assert_eq!(offsets, [true, false, false, true, true]);
+    let members = [0, 82_039, 82_040, 1 << 40].map(|segment| is_gone(SlruKind::MultiXactMembers, segment));
+    assert_eq!(members, [true, true, false, false]);
 }
 
 #[test]

@@ -27,6 +27,7 @@ pub fn operation(version: PgVersion, rmid: u8, info: u8) -> Option<&'static str>
     let number = usize::from(type_bits(rmid, info) >> 4);
     let by_number = |names: &[&'static str]| names.get(number).copied().filter(|name| !name.is_empty());
     match rmid {
+        _ if !rmgr::exists_in(version, rmid, type_bits(rmid, info)) => None,
         0 => by_number(&[
             "CHECKPOINT_SHUTDOWN",
             "CHECKPOINT_ONLINE",
@@ -40,9 +41,10 @@ pub fn operation(version: PgVersion, rmid: u8, info: u8) -> Option<&'static str>
             "END_OF_RECOVERY",
             "FPI_FOR_HINT",
             "FPI",
-            "",
+            "ASSIGN_LSN",
             "OVERWRITE_CONTRECORD",
-            if newer { "CHECKPOINT_REDO" } else { "" },
+            "CHECKPOINT_REDO",
+            "LOGICAL_DECODING_STATUS_CHANGE",
         ]),
         1 => by_number(&[
             "COMMIT",

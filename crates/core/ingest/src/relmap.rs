@@ -15,7 +15,7 @@ use crate::reader::Reader;
 pub fn relation_map_bytes(version: PgVersion) -> usize {
     match version {
         PgVersion::V15 => 512,
-        PgVersion::V16 | PgVersion::V17 | PgVersion::V18 => 524,
+        _ => 524,
     }
 }
 
@@ -23,7 +23,7 @@ pub fn relation_map_bytes(version: PgVersion) -> usize {
 fn max_mappings(version: PgVersion) -> u32 {
     match version {
         PgVersion::V15 => 62,
-        PgVersion::V16 | PgVersion::V17 | PgVersion::V18 => 64,
+        _ => 64,
     }
 }
 

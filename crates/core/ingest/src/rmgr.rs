@@ -1,7 +1,7 @@
 //! Resource managers and the record types that each has (`access/rmgrlist.h` and the `*_xlog.h` of each). A record that
-//! is not in this table cannot be replayed. From 15 to 18 the managers are the same, and one type was added; that
-//! Heap2's types 0x10 to 0x30 mean something else since 17 does not show here. Extensions' managers, from 128 on, have
-//! whatever types they like.
+//! is not in this table cannot be replayed. All versions have the same managers, and `exists_in` has the types that
+//! only some have; that Heap2's types 0x10 to 0x30 mean something else since 17 does not show here. Extensions' managers,
+//! from 128 on, have whatever types they like.
 
 use lakebed_types::PgVersion;
 use lakebed_wal::record::FIRST_CUSTOM_MANAGER;
@@ -28,6 +28,7 @@ pub const STANDBY: u8 = 8;
 pub const HEAP2: u8 = 9;
 /// Heap, first half.
 pub const HEAP: u8 = 10;
+const GIST: u8 = 14;
 /// `pg_commit_ts`.
 pub const COMMIT_TS: u8 = 18;
 /// Progress of logical replication.
@@ -53,7 +54,7 @@ const fn manager(name: &'static str, type_mask: u8, types: u16) -> Manager {
 }
 
 const MANAGERS: [Manager; 22] = [
-    manager("XLOG", 0xf0, 0b0110_1111_1111_1111),
+    manager("XLOG", 0xf0, 0b1111_1111_1111_1111),
     manager("Transaction", 0x70, 0b0111_1111),
     manager("Storage", 0xf0, 0b0000_0110),
     manager("CLOG", 0xf0, 0b0000_0011),
@@ -88,8 +89,18 @@ pub enum Known {
     NoSuchManager,
 }
 
-/// `XLOG_CHECKPOINT_REDO`, which Postgres 17 brought.
-const CHECKPOINT_REDO: (u8, u8) = (XLOG, 0xe0);
+/// False for a type that this version does not have yet, or no longer has.
+pub(crate) fn exists_in(version: PgVersion, rmid: u8, record_type: u8) -> bool {
+    match (rmid, record_type) {
+        // CHECKPOINT_REDO.
+        (XLOG, 0xe0) => version >= PgVersion::V17,
+        // ASSIGN_LSN and LOGICAL_DECODING_STATUS_CHANGE.
+        (XLOG, 0xc0 | 0xf0) => version > PgVersion::V18,
+        // VISIBLE, and GiST's own ASSIGN_LSN.
+        (HEAP2, 0x40) | (GIST, 0x70) => version <= PgVersion::V18,
+        _ => true,
+    }
+}
 
 /// Looks up a record's `xl_rmid` and `xl_info`, as this version means them.
 pub fn known(version: PgVersion, rmid: u8, info: u8) -> Known {
@@ -100,8 +111,7 @@ pub fn known(version: PgVersion, rmid: u8, info: u8) -> Known {
         return Known::NoSuchManager;
     };
     let record_type = info & manager.type_mask;
-    let later = (rmid, record_type) == CHECKPOINT_REDO && version < PgVersion::V17;
-    if later || manager.types & (1 << (record_type >> 4)) == 0 {
+    if !exists_in(version, rmid, record_type) || manager.types & (1 << (record_type >> 4)) == 0 {
         return Known::NoSuchType;
     }
     Known::Type(record_type)
@@ -161,6 +171,10 @@ mod tests {
                 Known::Type(0xe0)
             };
             assert_eq!(known(version, XLOG, 0xe0), expected, "{version}");
+            let exists = |(rmid, info)| known(version, rmid, info) != Known::NoSuchType;
+            let is_19 = version > PgVersion::V18;
+            assert_eq!([(XLOG, 0xc0), (XLOG, 0xf0)].map(exists), [is_19; 2]);
+            assert_eq!([(HEAP2, 0x40), (GIST, 0x70)].map(exists), [!is_19; 2]);
         }
     }
 }

@@ -2,9 +2,9 @@
 //! truncation removes (`access/transam/{slru,clog,commit_ts,multixact}.c`).
 //!
 //! All numbers wrap around at 2^32, so "older" means "less than half the circle behind". Files hold 32 pages; a
-//! truncation removes whole files only.
+//! truncation removes whole files only. In Postgres 19 the offsets of members have 64 bits, and do not wrap around.
 
-use lakebed_types::{PageKey, SlruKind};
+use lakebed_types::{PageKey, PgVersion, SlruKind};
 
 /// Pages of an SLRU segment file (`SLRU_PAGES_PER_SEGMENT`).
 pub const PAGES_PER_SEGMENT: u64 = 32;
@@ -12,7 +12,7 @@ pub const PAGES_PER_SEGMENT: u64 = 32;
 pub const CLOG_XIDS_PER_PAGE: u32 = 32_768;
 /// Transactions of a `pg_commit_ts` page, ten bytes each.
 pub const COMMIT_TS_XIDS_PER_PAGE: u32 = 819;
-/// Multixacts of a `pg_multixact/offsets` page, four bytes each.
+/// Multixacts of a `pg_multixact/offsets` page, four bytes each, up to Postgres 18.
 pub const OFFSETS_PER_PAGE: u32 = 2048;
 /// Members of a `pg_multixact/members` page: 409 groups of four, 20 bytes each.
 pub const MEMBERS_PER_PAGE: u32 = 1636;
@@ -20,7 +20,7 @@ pub const MEMBERS_PER_PAGE: u32 = 1636;
 const FIRST_NORMAL_XID: u32 = 3;
 const FIRST_MULTI: u32 = 1;
 
-/// Entries of a page.
+/// Entries of a page, up to Postgres 18.
 pub fn entries_per_page(kind: SlruKind) -> u32 {
     match kind {
         SlruKind::Clog => CLOG_XIDS_PER_PAGE,
@@ -30,7 +30,13 @@ pub fn entries_per_page(kind: SlruKind) -> u32 {
     }
 }
 
-/// The page that holds an entry, and the entry's slot in it.
+/// Entries of a page in this version.
+pub fn entries_per_page_in(version: PgVersion, kind: SlruKind) -> u64 {
+    let is_wide = version > PgVersion::V18 && kind == SlruKind::MultiXactOffsets;
+    u64::from(entries_per_page(kind)) >> u8::from(is_wide)
+}
+
+/// The page that holds a transaction's entry, and the entry's slot in it.
 pub(crate) fn locate(kind: SlruKind, entry: u32) -> (PageKey, u16) {
     let per_page = entries_per_page(kind);
     let page = u64::from(entry / per_page);

@@ -79,7 +79,7 @@ pub(crate) fn effects(
 fn page_number(data: &mut Reader, version: PgVersion) -> Result<u64, Rule> {
     let number = match version {
         PgVersion::V15 | PgVersion::V16 => i64::from(data.u32()? as i32),
-        PgVersion::V17 | PgVersion::V18 => data.i64()?,
+        _ => data.i64()?,
     };
     u64::try_from(number).map_err(|_| "an SLRU page number is negative")
 }

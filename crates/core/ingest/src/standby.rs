@@ -59,7 +59,7 @@ impl StandbyRecord {
         let mut data = Reader::new(&record.main_data);
         Ok(Some(match (record.rmid, record.info & rmgr::INFO_MASK) {
             (rmgr::XLOG, checkpoints::CHECKPOINT_SHUTDOWN) => {
-                StandbyRecord::Shutdown(checkpoints::parse_checkpoint(record)?.next_xid as u32)
+                StandbyRecord::Shutdown(checkpoints::parse_checkpoint(record)?.common.next_xid as u32)
             }
             (rmgr::STANDBY, RUNNING_XACTS) => {
                 data.skip(12)?; // two counts and the overflow flag

@@ -81,8 +81,8 @@ pub(crate) fn checkpoint() -> Checkpoint {
 
 /// The identity of a statistics entry to drop.
 fn stats_item(version: PgVersion) -> Vec<u8> {
-    match version {
-        PgVersion::V18 => words(&[2, 5, 16384, 1]),
+    match version.major() {
+        18.. => words(&[2, 5, 16384, 1]),
         _ => words(&[2, 5, 16384]),
     }
 }

@@ -60,7 +60,7 @@ const FIRST_NORMAL_XID: u32 = 3;
 pub(crate) fn stats_item_bytes(version: PgVersion) -> usize {
     match version {
         PgVersion::V15 | PgVersion::V16 | PgVersion::V17 => 12,
-        PgVersion::V18 => 16,
+        _ => 16,
     }
 }
 

@@ -66,6 +66,8 @@ pub enum TableChange {
     Standby(TimelineId, Option<Name>),
     /// Only raises the format to that which maintains [exposures](crate::exposure).
     TrackExposure,
+    /// Only raises the format to that which admits Postgres 19, and no node that lacks it.
+    AdmitPostgres19,
 }
 
 /// How a past state becomes a branch.
@@ -84,6 +86,7 @@ impl TableChange {
     pub fn format(&self) -> u32 {
         match self {
             TableChange::TrackExposure => EXPOSURE_FORMAT,
+            TableChange::AdmitPostgres19 => crate::versions::POSTGRES_19_FORMAT,
             TableChange::Owner(..)
             | TableChange::PastLimit(_)
             | TableChange::Standby(..)
@@ -404,7 +407,7 @@ impl Tables {
             None => Err(Rejection::UpgradeIncomplete),
         })?;
         match change {
-            TableChange::Begin | TableChange::TrackExposure => Ok(enabled),
+            TableChange::Begin | TableChange::TrackExposure | TableChange::AdmitPostgres19 => Ok(enabled),
             TableChange::Branch(new) => self.add_branch(state, at_unix_micros, *new),
             TableChange::PastLimit(recall) => {
                 let limits = std::mem::take(&mut self.rows.limits);

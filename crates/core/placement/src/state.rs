@@ -30,7 +30,11 @@ use crate::retention::{Horizon, Retention};
 /// 9: [tables](crate::replicated) beside the state, also kept from their first use.
 /// 10: a follower's [scope](crate::followers::Scope) or an [adoption](crate::operation::Adoption), likewise.
 /// 11: the [exposure](crate::exposure) of timelines to branch tokens, likewise.
-pub const FORMAT: u32 = 11;
+/// 12: clusters of Postgres 19, likewise. A build without that feature does not read it.
+pub const FORMAT: u32 = match PgVersion::NEWEST.major() {
+    ..=18 => crate::exposure::EXPOSURE_FORMAT,
+    _ => crate::versions::POSTGRES_19_FORMAT,
+};
 /// The format of a recovered cluster.
 pub(crate) const RECOVERY_FORMAT: u32 = 5;
 /// The format of an initialized cluster until it is recovered.
@@ -168,7 +172,7 @@ pub enum TenantState {
 pub struct ClusterIdentity {
     /// From the control file.
     pub system_identifier: u64,
-    /// 15 to 18.
+    /// The major version.
     pub postgres_major: PgVersion,
     /// A power of two, 1 MiB to 1 GiB.
     pub wal_segment_bytes: u32,

@@ -16,6 +16,8 @@ use crate::{ClusterIdentity, Name, State, Tenant, Timeline};
 
 /// The format of a state that has origins, and of the log entries that create them.
 pub const BRANCH_VERSION_FORMAT: u32 = 7;
+/// The format that a state must have before any entry names Postgres 19.
+pub const POSTGRES_19_FORMAT: u32 = 12;
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Origin {

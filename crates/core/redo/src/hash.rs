@@ -265,7 +265,7 @@ fn vacuum_one_page(mut main: Reader, record: &PageRecord<'_>, page: &mut PageByt
     let _newest_removed = main.u32()?;
     let count = match record.version {
         PgVersion::V15 => i32::try_from(main.u32()?).map_err(|_| "it removes a negative number of items")?,
-        PgVersion::V16 | PgVersion::V17 | PgVersion::V18 => {
+        _ => {
             let (count, _catalogue) = (main.u16()?, main.u16()?);
             i32::from(count)
         }

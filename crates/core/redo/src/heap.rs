@@ -3,7 +3,7 @@
 //!
 //! Visibility-map bits that these records clear are on another page; see the module `vm`.
 
-use lakebed_types::ForkNumber;
+use lakebed_types::{ForkNumber, PgVersion};
 
 use crate::page::{self, ItemState, Place};
 use crate::page_record::PageRecord;
@@ -138,6 +138,9 @@ use tuple::Tuple;
 pub(crate) const OPERATION: u8 = 0x70;
 /// `MaxHeapTupleSize`.
 const MAX_TUPLE_BYTES: usize = 8160;
+const FIRST_NORMAL_XID: u32 = 3;
+/// `HEAP_XMIN_FROZEN`, in `t_infomask`.
+const XMIN_FROZEN: u16 = 0x0300;
 
 pub(crate) fn redo(record: &PageRecord<'_>, page: &mut PageBytes) -> Result<(), Fault> {
     if record.own.rel.fork == ForkNumber::Vm {
@@ -242,6 +245,13 @@ fn insert(record: &PageRecord<'_>, page: &mut PageBytes) -> Result<(), Fault> {
     let mut data = Reader::new(record.own.needed_data()?);
     let header = TupleHeader::read(&mut data)?;
     header.add(page, number, record.xid, record.own.block, data.rest())?;
+    // In 19 a later scan is to look at the page, and mark it all-visible.
+    if record.version > PgVersion::V18
+        && record.xid >= FIRST_NORMAL_XID
+        && header.infomask & XMIN_FROZEN != XMIN_FROZEN
+    {
+        page::set_prunable(page, record.xid);
+    }
     if flags & 0x01 != 0 {
         page::clear_flags(page, page::ALL_VISIBLE);
     }
@@ -350,6 +360,9 @@ fn update(record: &PageRecord<'_>, page: &mut PageBytes, hot: bool) -> Result<()
     let body = page::upper(page) + tuple::HEADER + bitmap.len();
     page.copy_within(prefix_at..prefix_at + prefix, body);
     page.copy_within(suffix_at..suffix_at + suffix, body + prefix + middle.len());
+    if record.version > PgVersion::V18 {
+        page::set_prunable(page, record.xid);
+    }
     if flags & 0x02 != 0 {
         page::clear_flags(page, page::ALL_VISIBLE);
     }

@@ -3,7 +3,7 @@
 //!
 //! The types 0x10 to 0x30 changed: in 15 and 16 they prune, remove dead line pointers, and freeze; since 17 all three do
 //! any of it, as flags tell, and the type only says who asked. Freezing is told per tuple in 15, and since 16 per plan
-//! with the tuples that it is for.
+//! with the tuples that it is for. In 19 they, and a multi-insert, also set bits of the visibility map, and type 0x40 is gone.
 
 use lakebed_types::{ForkNumber, PgVersion};
 
@@ -16,13 +16,16 @@ use crate::{Fault, PageBytes, vm};
 pub(crate) fn redo(record: &PageRecord<'_>, page: &mut PageBytes) -> Result<(), Fault> {
     let version = record.version;
     match record.info & OPERATION {
-        0x10..=0x30 if version >= PgVersion::V17 => prune_and_freeze(record, page)?,
+        0x10..=0x30 if version >= PgVersion::V17 => return prune_and_freeze(record, page),
         0x10 => prune(record, page)?,
         0x20 => vacuum(record, page)?,
         0x30 if version == PgVersion::V15 => freeze_tuples(record, page)?,
         0x30 => freeze_by_plans(record, page)?,
         // The map's and the heap page's LSN have rules of their own.
-        0x40 => return visible(record, page),
+        0x40 if version <= PgVersion::V18 => return visible(record, page),
+        0x50 if record.own.rel.fork == ForkNumber::Vm && sets_frozen(record) => {
+            return vm::set_named(record, page, vm::VALID_BITS);
+        }
         0x50 | 0x60 if record.own.rel.fork == ForkNumber::Vm => return vm::clear_named(record, page),
         0x50 => multi_insert(record, page)?,
         0x60 => lock_updated(record, page)?,
@@ -30,6 +33,11 @@ pub(crate) fn redo(record: &PageRecord<'_>, page: &mut PageBytes) -> Result<(), 
     }
     page::set_lsn(page, record.end);
     Ok(())
+}
+
+/// `XLH_INSERT_ALL_FROZEN_SET`, of a multi-insert.
+fn sets_frozen(record: &PageRecord<'_>) -> bool {
+    record.main.first().is_some_and(|flags| flags & 0x20 != 0)
 }
 
 /// Block data: pairs (from, to) of redirects, then dead, then unused item numbers (`heap_page_prune_execute`).
@@ -86,8 +94,19 @@ fn prune_and_freeze(record: &PageRecord<'_>, page: &mut PageBytes) -> Result<(),
     const DEAD_ITEMS: u8 = 1 << 6;
     const NOW_UNUSED_ITEMS: u8 = 1 << 7;
     let mut main = Reader::new(record.main);
-    let (_reason, flags) = (main.u8()?, main.u8()?);
-    let mut data = Reader::new(record.own.needed_data()?);
+    // In 19 the flags have 16 bits, and those of the map are the high ones. Before, a byte for the reason came first.
+    let (flags, map_bits) = match (main.u8()?, main.u8()?) {
+        (_reason, flags) if record.version <= PgVersion::V18 => (flags, 0),
+        (flags, bits @ (0 | 1 | vm::VALID_BITS)) => (flags, bits),
+        _ => return Err("it has unknown flags"),
+    };
+    if record.own.rel.fork == ForkNumber::Vm {
+        return vm::set_named(record, page, map_bits);
+    }
+    let mut data = Reader::new(match map_bits {
+        0 => record.own.needed_data()?,
+        _ => record.own.any_data(),
+    });
     let plans = if flags & FREEZE_PLANS != 0 {
         let (count, _padding) = (data.u16()?, data.u16()?);
         data.take(usize::from(count) * FREEZE_BYTES)?
@@ -101,7 +120,8 @@ fn prune_and_freeze(record: &PageRecord<'_>, page: &mut PageBytes) -> Result<(),
     set_items(page, &mut data, dead, ItemId::DEAD)?;
     let unused = count_of(NOW_UNUSED_ITEMS, &mut data)?;
     set_items(page, &mut data, unused, ItemId::UNUSED)?;
-    if redirected > 0 || dead > 0 || unused > 0 {
+    let prunes = redirected > 0 || dead > 0 || unused > 0;
+    if prunes {
         // Who took no lock against readers moved no tuple.
         if flags & CLEANUP_LOCK != 0 {
             page::repair_fragmentation(page)?;
@@ -113,6 +133,15 @@ fn prune_and_freeze(record: &PageRecord<'_>, page: &mut PageBytes) -> Result<(),
     execute_plans(page, plans, &mut data)?;
     if !data.is_empty() {
         return Err("bytes are left after its last item");
+    }
+    if map_bits != 0 {
+        page::check(page)?;
+        page::set_flags(page, page::ALL_VISIBLE);
+        page::clear_prunable(page);
+    }
+    // The flag alone is treated as in `visible`.
+    if map_bits == 0 || prunes || !plans.is_empty() || record.data_checksums {
+        page::set_lsn(page, record.end);
     }
     Ok(())
 }
@@ -290,8 +319,13 @@ fn multi_insert(record: &PageRecord<'_>, page: &mut PageBytes) -> Result<(), Fau
     if flags & 0x01 != 0 {
         page::clear_flags(page, page::ALL_VISIBLE);
     }
-    if flags & 0x20 != 0 {
+    if sets_frozen(record) {
         page::set_flags(page, page::ALL_VISIBLE);
+    }
+    match sets_frozen(record) {
+        _ if record.version <= PgVersion::V18 => {}
+        true => page::clear_prunable(page),
+        false => page::set_prunable(page, record.xid),
     }
     Ok(())
 }

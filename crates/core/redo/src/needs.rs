@@ -104,9 +104,10 @@ fn heap2<'a>(record: &PageRecord<'a>, operation: u8, id: u8) -> Needs<'a> {
     match (operation, id) {
         // The map's page, whose bits belong to the heap page.
         (0x40, 0) => needs(record, false, Others::one(1), ALL),
-        // A map page that a multi-insert or a lock clears bits of.
+        // A map page that a multi-insert or a lock changes bits of.
         (0x50 | 0x60, 1) => needs(record, false, Others::one(0), 8),
-        // The flags.
+        // The flags, and for a map page whose bits they are about.
+        (0x10..=0x30, 1) if record.version > PgVersion::V18 => needs(record, false, Others::one(0), 2),
         (0x10..=0x30, _) if record.version >= PgVersion::V17 => needs(record, false, Others::NONE, 2),
         (0x10..=0x40 | 0x60, _) => needs(record, false, Others::NONE, ALL),
         (0x50, _) => needs(record, true, Others::NONE, ALL),

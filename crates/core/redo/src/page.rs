@@ -239,6 +239,19 @@ pub(crate) fn set_prunable(page: &mut PageBytes, xid: u32) {
     }
 }
 
+/// The vacuum cycle ID of a B-tree page (`BTPageOpaqueData` in `access/nbtree.h`).
+pub fn btree_cycle(page: &PageBytes) -> Option<u16> {
+    const MAX_BT_CYCLE_ID: u16 = 0xFF7F;
+    let last = u16::from_le_bytes([page[PAGE_SIZE - 2], page[PAGE_SIZE - 1]]);
+    // Access methods whose special space is as long end theirs with a number above `MAX_BT_CYCLE_ID`.
+    (special(page) == PAGE_SIZE - 16 && last <= MAX_BT_CYCLE_ID).then_some(last)
+}
+
+/// `PageClearPrunable`.
+pub(crate) fn clear_prunable(page: &mut PageBytes) {
+    put_u32(page, 20, 0);
+}
+
 /// `TransactionIdPrecedes`: circular for normal ids, plain for the three special ones.
 fn xid_precedes(a: u32, b: u32) -> bool {
     if a < 3 || b < 3 {

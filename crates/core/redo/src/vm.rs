@@ -84,6 +84,17 @@ pub(crate) fn clear_named(record: &PageRecord<'_>, page: &mut PageBytes) -> Resu
     Ok(())
 }
 
+/// Redo of the map page that a record of Postgres 19 names beside its heap page, to set these bits.
+pub(crate) fn set_named(record: &PageRecord<'_>, page: &mut PageBytes, bits: u8) -> Result<(), Fault> {
+    let heap_block = record.needed_block(0)?;
+    if heap_block / HEAP_BLOCKS_PER_PAGE != record.own.block {
+        return Err("its map page does not cover its heap page");
+    }
+    set(page, heap_block, bits, record.end)?;
+    page::set_lsn(page, record.end);
+    Ok(())
+}
+
 /// Sets bits of `heap_block` (`visibilitymap_set`): the LSN is stamped only when something changes.
 pub(crate) fn set(page: &mut PageBytes, heap_block: u32, flags: u8, lsn: Lsn) -> Result<(), Fault> {
     if page::is_new(page) {

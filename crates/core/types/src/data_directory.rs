@@ -124,6 +124,13 @@ pub fn two_phase_file(version: PgVersion, full_xid: u64) -> String {
     }
 }
 
+/// Path of a segment of an SLRU, relative to the data directory (`SlruFileName`).
+pub fn slru_file(version: PgVersion, kind: SlruKind, segment: u64) -> String {
+    let is_long = version > PgVersion::V18 && kind == SlruKind::MultiXactMembers;
+    let digits = if is_long { 15 } else { 4 };
+    format!("{}/{segment:0digits$X}", kind.directory())
+}
+
 /// Says what the file at this path (relative to the data directory, separated by `/`) is.
 pub fn classify(path: &str) -> FileKind {
     let parts: Vec<&str> = path.split('/').collect();
@@ -191,9 +198,9 @@ fn is_temporary(name: &str) -> bool {
     session_and_name.is_some_and(|(session, name)| number(session).is_some() && relation_name(name).is_some())
 }
 
-/// Four to six hexadecimal digits in capitals.
+/// Four to six hexadecimal digits in capitals, or fifteen.
 fn slru_name(name: &str) -> Option<u64> {
-    let plain = (4..=6).contains(&name.len())
+    let plain = matches!(name.len(), 4..=6 | 15)
         && name
             .bytes()
             .all(|b| b.is_ascii_digit() || (b'A'..=b'F').contains(&b));
@@ -317,6 +324,13 @@ mod tests {
                 FileKind::Slru {
                     kind: SlruKind::MultiXactOffsets,
                     segment: 0x12345,
+                },
+            ),
+            (
+                "pg_multixact/members/000000000014078",
+                FileKind::Slru {
+                    kind: SlruKind::MultiXactMembers,
+                    segment: 0x14078,
                 },
             ),
             ("pg_xact/00ff", FileKind::Carried),

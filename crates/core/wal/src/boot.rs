@@ -6,7 +6,7 @@
 
 use lakebed_types::Lsn;
 
-use crate::control::Checkpoint;
+use crate::control::{Checkpoint, WholeCheckpoint};
 use crate::page::{WAL_PAGE_BYTES, WalFormat, header_bytes};
 use crate::writer::WalWriter;
 
@@ -36,17 +36,23 @@ pub fn first_record_position(at: Lsn, segment_bytes: u32) -> Lsn {
 
 /// Lays out a shutdown checkpoint at `boot`, a record boundary. `previous` is the start of the record that ends there
 /// (its `xl_prev`). `redo`, `oldest_active_xid` and the timelines of the checkpoint are set here.
-pub fn shutdown_checkpoint(format: WalFormat, boot: Lsn, previous: Lsn, state: Checkpoint) -> BootWal {
+pub fn shutdown_checkpoint(
+    format: WalFormat,
+    boot: Lsn,
+    previous: Lsn,
+    state: impl Into<WholeCheckpoint>,
+) -> BootWal {
+    let state = state.into();
     let record_start = first_record_position(boot, format.segment_bytes);
     let checkpoint = Checkpoint {
         redo: record_start,
         timeline: format.timeline,
         previous_timeline: format.timeline,
         oldest_active_xid: 0,
-        ..state
+        ..state.common
     };
     let mut writer = WalWriter::new(format, boot, previous);
-    writer.xlog(0, &checkpoint.encode()); // XLOG_CHECKPOINT_SHUTDOWN
+    writer.xlog(0, &state.with(checkpoint).encode(format.version)); // XLOG_CHECKPOINT_SHUTDOWN
     let (_, bytes) = writer.take();
     let end = Lsn(boot.0 + bytes.len() as u64);
     BootWal {

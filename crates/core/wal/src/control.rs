@@ -14,15 +14,20 @@
 //! | 40..128 | copy of the checkpoint | | 252..256 | data checksum version |
 //! | 128..136 | unlogged LSN | | 288..292 | CRC32C of the bytes before it; 18: 292..296 |
 //!
+//! In 19 the checkpoint has 96 bytes, so the fields after it are 8 bytes later, and two further fields move those from the
+//! WAL page size on again; see `Layout`. It uses 312 bytes.
+//!
 //! 15 and 16 share a control version, so it is the catalogue version that tells them apart; the other fields from byte
 //! 256 on (a nonce, and on 18 whether `char` is signed) are kept as they were read, as is all that Lakebed does not
 //! have to understand.
+
+use std::ops::Range;
 
 use lakebed_types::{Lsn, PAGE_SIZE, PgVersion};
 
 /// Bytes of the control file on disk (`PG_CONTROL_FILE_SIZE`).
 pub const CONTROL_FILE_BYTES: usize = 8192;
-/// Bytes of the checkpoint structure.
+/// Bytes of the checkpoint structure up to Postgres 18.
 pub const CHECKPOINT_BYTES: usize = 88;
 /// Bytes of the settings from `wal_level` to `max_locks_per_transaction`.
 pub const PARAMETER_BYTES: usize = 28;
@@ -36,15 +41,31 @@ pub const STANDBY_LIMITS: [(&str, u32); 5] = [
     ("max_locks_per_transaction", 64),
 ];
 
-/// Bytes that mean something, the CRC at their end included.
-const USED_BYTES: usize = 296;
+/// Where the fake LSNs of a compute of Postgres 19 begin, above all real ones.
+///
+/// That version gives them to unlogged B-tree and hash indexes too, whose init fork may not exist yet. With low ones, a compute
+/// would take their pages for logged, and evict them.
+pub const HIGH_UNLOGGED_LSN: Lsn = Lsn(1 << 62);
+
+/// [`STANDBY_LIMITS`] with the defaults of one version.
+pub fn standby_defaults(version: PgVersion) -> [(&'static str, u32); 5] {
+    let mut limits = STANDBY_LIMITS;
+    if version > PgVersion::V18 {
+        limits[4].1 = 128;
+    }
+    limits
+}
+
+/// Bytes that mean something, the CRC at their end included: up to Postgres 18, and in any version.
+const USED_BYTES: (usize, usize) = (296, 312);
+const CHECKPOINT_AT: usize = 40;
 const STATE_SHUT_DOWN: u32 = 1;
 const STATE_SHUT_DOWN_IN_RECOVERY: u32 = 2;
 const WAL_LEVEL_REPLICA: u32 = 1;
 /// `FirstNormalUnloggedLSN` (`access/xlogdefs.h`).
 const FIRST_UNLOGGED_LSN: u64 = 1000;
 
-/// Body of a checkpoint record (`CheckPoint`, `catalog/pg_control.h`).
+/// Body of a checkpoint record (`CheckPoint`, `catalog/pg_control.h`). Postgres 19 needs a [`WholeCheckpoint`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Checkpoint {
     /// Where replay begins; a shutdown checkpoint's own position.
@@ -84,7 +105,7 @@ pub struct Checkpoint {
 }
 
 impl Checkpoint {
-    /// The 88 bytes that WAL and control file hold. One layout serves all versions: where 17 put `wal_level`, earlier
+    /// The 88 bytes that WAL and control file hold. One layout serves 15 to 18: where 17 put `wal_level`, earlier
     /// ones have padding.
     pub fn encode(&self) -> [u8; CHECKPOINT_BYTES] {
         let mut out = [0; CHECKPOINT_BYTES];
@@ -109,7 +130,7 @@ impl Checkpoint {
         out
     }
 
-    /// Reads the 88 bytes that a server of this version wrote.
+    /// Reads the 88 bytes that a server of this version, up to 18, wrote.
     pub fn decode(bytes: &[u8; CHECKPOINT_BYTES], version: PgVersion) -> Checkpoint {
         let word = |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
         let long = |at: usize| u64::from(word(at + 4)) << 32 | u64::from(word(at));
@@ -136,6 +157,79 @@ impl Checkpoint {
     }
 }
 
+/// A checkpoint with what Postgres 19 has added. Both additions are zero in earlier versions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct WholeCheckpoint {
+    /// What every version has.
+    pub common: Checkpoint,
+    /// The high half of [`Checkpoint::next_multi_offset`].
+    pub member_epoch: u32,
+    /// Whether WAL has what logical decoding needs, which a logical slot also brings about under `wal_level = replica`.
+    pub logical_decoding: bool,
+}
+
+impl From<Checkpoint> for WholeCheckpoint {
+    fn from(common: Checkpoint) -> WholeCheckpoint {
+        WholeCheckpoint {
+            common,
+            member_epoch: 0,
+            logical_decoding: false,
+        }
+    }
+}
+
+/// Where the layout of Postgres 19 has each stretch of the earlier one.
+const MOVED_IN_19: [(Range<usize>, usize); 5] =
+    [(0..24, 0), (24..40, 32), (40..44, 48), (44..60, 56), (64..84, 72)];
+const BYTES_IN_19: usize = 96;
+const LOGICAL_DECODING_AT: usize = 24;
+const MEMBER_EPOCH_AT: usize = 52;
+
+impl WholeCheckpoint {
+    /// The same additions to another checkpoint.
+    #[must_use]
+    pub fn with(self, common: Checkpoint) -> WholeCheckpoint {
+        WholeCheckpoint { common, ..self }
+    }
+
+    /// The next free slot in the multixact members.
+    pub fn next_member(&self) -> u64 {
+        u64::from(self.member_epoch) << 32 | u64::from(self.common.next_multi_offset)
+    }
+
+    /// The bytes that the WAL and the control file of this version hold.
+    pub fn encode(&self, version: PgVersion) -> Vec<u8> {
+        let common = self.common.encode();
+        if version <= PgVersion::V18 {
+            return common.to_vec();
+        }
+        let mut out = vec![0; BYTES_IN_19];
+        for (from, to) in MOVED_IN_19 {
+            out[to..to + from.len()].copy_from_slice(&common[from]);
+        }
+        out[LOGICAL_DECODING_AT] = self.logical_decoding.into();
+        out[MEMBER_EPOCH_AT..][..4].copy_from_slice(&self.member_epoch.to_le_bytes());
+        out
+    }
+
+    /// Reads them. `None` if a checkpoint of this version has another length.
+    pub fn decode(bytes: &[u8], version: PgVersion) -> Option<WholeCheckpoint> {
+        if version <= PgVersion::V18 {
+            return Some(Checkpoint::decode(bytes.try_into().ok()?, version).into());
+        }
+        let (bytes, mut common) = (<&[u8; BYTES_IN_19]>::try_from(bytes).ok()?, [0; CHECKPOINT_BYTES]);
+        for (to, from) in MOVED_IN_19 {
+            common[to.clone()].copy_from_slice(&bytes[from..from + to.len()]);
+        }
+        Some(WholeCheckpoint {
+            common: Checkpoint::decode(&common, version),
+            member_epoch: word(bytes, MEMBER_EPOCH_AT),
+            logical_decoding: bytes[LOGICAL_DECODING_AT] != 0,
+        })
+    }
+}
+
 /// Why a control file was refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ControlError {
@@ -152,8 +246,9 @@ pub enum ControlError {
     },
     /// A control file of a version that is not supported, or no control file at all.
     #[error(
-        "the Postgres version that wrote this control file is not supported, only 15 to 18 (control version {control}, \
-         catalog version {catalogue})"
+        "the Postgres version that wrote this control file is not supported, only 15 to {newest} (control version {control}, \
+         catalog version {catalogue})",
+        newest = PgVersion::NEWEST
     )]
     Version {
         /// `PG_CONTROL_VERSION` of the file.
@@ -177,42 +272,77 @@ pub enum ControlError {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ControlFile {
     version: PgVersion,
-    bytes: [u8; USED_BYTES],
+    bytes: [u8; USED_BYTES.1],
 }
 
-/// Position of the CRC, which is of all bytes before it.
-const fn crc_position(version: PgVersion) -> usize {
-    match version {
-        PgVersion::V15 | PgVersion::V16 | PgVersion::V17 => 288,
-        PgVersion::V18 => 292,
+/// The offsets that depend on the version.
+struct Layout {
+    /// Followed by the positions of recovery and backups.
+    unlogged_lsn: usize,
+    /// From `wal_level` to `track_commit_timestamp`.
+    parameters: usize,
+    /// Followed by the pages of a relation's segment.
+    page_size: usize,
+    /// Followed by the bytes of a WAL segment.
+    wal_page_size: usize,
+    checksum_version: usize,
+    /// Of all bytes before it.
+    crc: usize,
+}
+
+impl Layout {
+    fn of(version: PgVersion) -> Layout {
+        match version.major() {
+            major @ ..=18 => Layout {
+                unlogged_lsn: 128,
+                parameters: 172,
+                page_size: 216,
+                wal_page_size: 224,
+                checksum_version: 252,
+                crc: if major == 18 { 292 } else { 288 },
+            },
+            _ => Layout {
+                unlogged_lsn: 136,
+                parameters: 180,
+                page_size: 224,
+                wal_page_size: 236,
+                checksum_version: 268,
+                crc: 308,
+            },
+        }
     }
 }
 
 impl ControlFile {
     /// Reads and checks a control file, of whichever supported version.
     pub fn decode(file: &[u8]) -> Result<ControlFile, ControlError> {
-        let Some(bytes) = file.first_chunk::<USED_BYTES>() else {
-            return Err(ControlError::Short(file.len()));
-        };
+        let short = ControlError::Short(file.len());
+        let first = file.get(..USED_BYTES.0).ok_or(short.clone())?;
         // The version first: it tells where the CRC is.
-        let (control, catalogue) = (word(bytes, 8), word(bytes, 12));
+        let (control, catalogue) = (word(first, 8), word(first, 12));
         let version = PgVersion::from_catalog_version(catalogue)
             .filter(|version| version.control_version() == control)
             .ok_or(ControlError::Version { control, catalogue })?;
-        let control = ControlFile {
-            version,
-            bytes: *bytes,
-        };
-        let (found, told) = (control.crc(), control.word(crc_position(version)));
+        let (at, mut bytes) = (Layout::of(version), [0; USED_BYTES.1]);
+        let used = USED_BYTES.0.max(at.crc + 4);
+        bytes[..used].copy_from_slice(file.get(..used).ok_or(short)?);
+        let control = ControlFile { version, bytes };
+        let (found, told) = (control.crc(), control.word(at.crc));
         if found != told {
             return Err(ControlError::Crc { found, told });
         }
-        let layout = [
-            ("page size", control.word(216), PAGE_SIZE as u32),
-            ("WAL page size", control.word(224), 8192),
-            ("relation segment size", control.word(220), 131_072),
+        let mut sizes = vec![
+            ("page size", control.word(at.page_size), PAGE_SIZE as u32),
+            ("WAL page size", control.word(at.wal_page_size), 8192),
+            ("relation segment size", control.word(at.page_size + 4), 131_072),
         ];
-        for (field, found, supported) in layout {
+        if version > PgVersion::V18 {
+            sizes.push(("SLRU segment size", control.word(at.page_size + 8), 32));
+        }
+        if control.has_data_checksums() {
+            sizes.push(("data checksum version", control.word(at.checksum_version), 1));
+        }
+        for (field, found, supported) in sizes {
             if found != supported {
                 return Err(ControlError::Unsupported {
                     field,
@@ -238,24 +368,33 @@ impl ControlFile {
 
     /// The cluster's identity.
     pub fn system_identifier(&self) -> u64 {
-        u64::from(self.word(4)) << 32 | u64::from(self.word(0))
+        self.long(0)
     }
 
     /// Position of the last checkpoint record.
     pub fn checkpoint_lsn(&self) -> Lsn {
-        Lsn(u64::from(self.word(36)) << 32 | u64::from(self.word(32)))
+        Lsn(self.long(32))
     }
 
     /// The last checkpoint.
     pub fn checkpoint(&self) -> Checkpoint {
-        let mut copy = [0; CHECKPOINT_BYTES];
-        copy.copy_from_slice(&self.bytes[40..128]);
-        Checkpoint::decode(&copy, self.version)
+        self.whole_checkpoint().common
+    }
+
+    /// The same with the fields of Postgres 19.
+    pub fn whole_checkpoint(&self) -> WholeCheckpoint {
+        let copy = &self.bytes[CHECKPOINT_AT..self.layout().unlogged_lsn];
+        WholeCheckpoint::decode(copy, self.version).expect("the layout has room for this version's")
+    }
+
+    /// Replaces the copy of the last checkpoint.
+    pub fn set_checkpoint(&mut self, checkpoint: &WholeCheckpoint) {
+        self.put(CHECKPOINT_AT, &checkpoint.encode(self.version));
     }
 
     /// Bytes of a WAL segment.
     pub fn segment_bytes(&self) -> u32 {
-        self.word(228)
+        self.word(self.layout().wal_page_size + 4)
     }
 
     /// Whether the server was shut down cleanly.
@@ -263,76 +402,96 @@ impl ControlFile {
         self.word(16) == STATE_SHUT_DOWN
     }
 
-    /// The next fake LSN for pages of unlogged GiST indexes.
+    /// The next fake LSN for pages of unlogged indexes.
     pub fn unlogged_lsn(&self) -> Lsn {
-        Lsn(u64::from(self.word(132)) << 32 | u64::from(self.word(128)))
+        Lsn(self.long(self.layout().unlogged_lsn))
     }
 
     /// See [`ControlFile::unlogged_lsn`].
     pub fn set_unlogged_lsn(&mut self, lsn: Lsn) {
-        self.put(128, &lsn.0.to_le_bytes());
-        self.put(crc_position(self.version), &self.crc().to_le_bytes());
+        self.put(self.layout().unlogged_lsn, &lsn.0.to_le_bytes());
     }
 
     /// Sets the settings that a standby compares, given in this file's layout.
     pub fn set_parameters(&mut self, parameters: &[u8; PARAMETER_BYTES]) {
-        self.put(172, parameters);
-        self.put(crc_position(self.version), &self.crc().to_le_bytes());
+        self.put(self.layout().parameters, parameters);
+    }
+
+    /// `wal_level`: 0 minimal, 1 replica, 2 logical.
+    pub fn wal_level(&self) -> u32 {
+        self.word(self.layout().parameters)
+    }
+
+    /// `track_commit_timestamp`.
+    pub fn has_commit_timestamps(&self) -> bool {
+        self.bytes[self.layout().parameters + PARAMETER_BYTES] != 0
     }
 
     /// Sets `track_commit_timestamp`.
     pub fn set_commit_timestamps(&mut self, on: bool) {
-        self.put(200, &[u8::from(on)]);
-        self.put(crc_position(self.version), &self.crc().to_le_bytes());
+        self.put(self.layout().parameters + PARAMETER_BYTES, &[u8::from(on)]);
     }
 
     /// Whether pages carry checksums.
     pub fn has_data_checksums(&self) -> bool {
-        self.word(252) != 0
+        self.word(self.layout().checksum_version) != 0
     }
 
     /// Makes this the control file of a server that was shut down with this checkpoint at `lsn`: it will start there
-    /// without recovery.
+    /// without recovery. The fields that only a [`WholeCheckpoint`] has stay as they are.
     pub fn shut_down_at(&mut self, lsn: Lsn, checkpoint: &Checkpoint) {
         self.put(16, &STATE_SHUT_DOWN.to_le_bytes());
         self.put(24, &checkpoint.time.to_le_bytes());
         self.put(32, &lsn.0.to_le_bytes());
-        self.put(40, &checkpoint.encode());
-        self.put(128, &FIRST_UNLOGGED_LSN.to_le_bytes());
-        self.put(136, &[0; 33]); // minimum recovery point and backup positions
-        self.put(crc_position(self.version), &self.crc().to_le_bytes());
+        self.set_checkpoint(&self.whole_checkpoint().with(*checkpoint));
+        self.set_unlogged_lsn(Lsn(FIRST_UNLOGGED_LSN));
+        self.put(self.layout().unlogged_lsn + 8, &[0; 33]); // minimum recovery point and backup positions
     }
 
     /// Makes this the control file of a standby that replays from `checkpoint`, whose record is at its `redo`, and
     /// accepts connections at `consistent`.
     pub fn recover_from(&mut self, checkpoint: &Checkpoint, consistent: Lsn) {
+        let at = self.layout();
         self.shut_down_at(checkpoint.redo, checkpoint);
         self.put(16, &STATE_SHUT_DOWN_IN_RECOVERY.to_le_bytes());
-        self.put(136, &consistent.0.to_le_bytes());
-        self.put(144, &checkpoint.timeline.to_le_bytes());
+        self.put(at.unlogged_lsn + 8, &consistent.0.to_le_bytes());
+        self.put(at.unlogged_lsn + 16, &checkpoint.timeline.to_le_bytes());
         // An imported cluster may have had `minimal`, but no WAL of that time is replayed.
-        self.put(172, &self.word(172).max(WAL_LEVEL_REPLICA).to_le_bytes());
-        self.put(crc_position(self.version), &self.crc().to_le_bytes());
+        self.put(
+            at.parameters,
+            &self.wal_level().max(WAL_LEVEL_REPLICA).to_le_bytes(),
+        );
     }
 
     /// The primary's values of [`STANDBY_LIMITS`].
     pub fn standby_limits(&self) -> [u32; 5] {
-        [180, 184, 188, 192, 196].map(|at| self.word(at))
+        [8, 12, 16, 20, 24].map(|at| self.word(self.layout().parameters + at))
+    }
+
+    fn layout(&self) -> Layout {
+        Layout::of(self.version)
     }
 
     fn crc(&self) -> u32 {
-        crc32c::crc32c(&self.bytes[..crc_position(self.version)])
+        crc32c::crc32c(&self.bytes[..self.layout().crc])
     }
 
     fn word(&self, at: usize) -> u32 {
         word(&self.bytes, at)
     }
 
+    fn long(&self, at: usize) -> u64 {
+        u64::from(self.word(at + 4)) << 32 | u64::from(self.word(at))
+    }
+
+    /// Keeps the CRC right.
     fn put(&mut self, at: usize, bytes: &[u8]) {
         self.bytes[at..at + bytes.len()].copy_from_slice(bytes);
+        let (at, crc) = (self.layout().crc, self.crc());
+        self.bytes[at..at + 4].copy_from_slice(&crc.to_le_bytes());
     }
 }
 
-fn word(bytes: &[u8; USED_BYTES], at: usize) -> u32 {
+fn word(bytes: &[u8], at: usize) -> u32 {
     u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]])
 }

@@ -5,7 +5,7 @@
 //! the mode before. A change to *on* is told once the mode is in force, one to *off* before it is: there may be more images
 //! than the mode that was told promises, never fewer.
 
-use crate::control::{CHECKPOINT_BYTES, Checkpoint};
+use crate::control::WholeCheckpoint;
 use crate::stream::{RawRecord, StreamError};
 
 /// `XLOG_FPW_CHANGE`, among the records of the XLOG resource manager (`catalog/pg_control.h`).
@@ -33,8 +33,6 @@ pub fn told(record: &RawRecord) -> Result<Option<bool>, StreamError> {
     if kind == CHANGE {
         return Ok(record.main_data.first().map(|on| *on != 0));
     }
-    let checkpoint: Result<&[u8; CHECKPOINT_BYTES], _> = record.main_data.as_ref().try_into();
-    Ok(checkpoint
-        .ok()
-        .map(|bytes| Checkpoint::decode(bytes, record.version).full_page_writes))
+    let checkpoint = WholeCheckpoint::decode(&record.main_data, record.version);
+    Ok(checkpoint.map(|checkpoint| checkpoint.common.full_page_writes))
 }

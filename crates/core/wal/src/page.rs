@@ -5,7 +5,7 @@
 //! | bytes | field |
 //! |---|---|
 //! | 0..2 | magic, one per major version |
-//! | 2..4 | flags: 1 the page begins inside a record, 2 long header, 8 the record before was abandoned |
+//! | 2..4 | flags: 1 the page begins inside a record, 2 long header, 8 (in Postgres 19, 4) the record before was abandoned |
 //! | 4..8 | Postgres timeline |
 //! | 8..16 | LSN of the page |
 //! | 16..20 | bytes left of the record that continues here |
@@ -33,6 +33,7 @@ pub const FLAG_CONTINUATION: u16 = 1;
 pub const FLAG_LONG: u16 = 2;
 /// The record that the page before left unfinished was abandoned (`XLP_FIRST_IS_OVERWRITE_CONTRECORD`).
 pub const FLAG_OVERWRITE: u16 = 8;
+const FLAG_OVERWRITE_IN_19: u16 = 4;
 
 /// What identifies the WAL of one cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,7 +51,7 @@ pub struct WalFormat {
 /// A checked page header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PageHeader {
-    /// `FLAG_*`.
+    /// `FLAG_*`, whichever bits the version uses for them.
     pub flags: u16,
     /// Bytes left of the record that continues on this page; 0 when none does.
     pub remaining: u32,
@@ -158,8 +159,13 @@ impl WalFormat {
                 });
             }
         }
+        let is_moved = self.version > PgVersion::V18 && flags & FLAG_OVERWRITE_IN_19 != 0;
         Ok(PageHeader {
-            flags,
+            flags: if is_moved {
+                flags & !FLAG_OVERWRITE_IN_19 | FLAG_OVERWRITE
+            } else {
+                flags
+            },
             remaining: field(16, 4) as u32,
         })
     }
@@ -221,6 +227,24 @@ mod tests {
                 format.check_header(page, &vec![0; bytes.len()]),
                 Err(PageHeaderError::Empty)
             );
+        }
+    }
+
+    #[test]
+    fn an_abandoned_record_has_another_flag_in_19() {
+        for (version, flag) in [(PgVersion::V18, 8), (PgVersion::V19, 4)] {
+            let format = WalFormat {
+                version,
+                timeline: 1,
+                system_identifier: 1,
+                segment_bytes: 1 << 24,
+            };
+            let is_abandoned = |flag: u8| {
+                let mut header = format.encode_header(Lsn(8192), 0);
+                header[2] |= flag;
+                format.check_header(Lsn(8192), &header).unwrap().flags & FLAG_OVERWRITE != 0
+            };
+            assert!(is_abandoned(flag) && is_abandoned(4) == (flag == 4), "{version}");
         }
     }
 }

@@ -14,7 +14,7 @@
 use lakebed_types::Lsn;
 
 use crate::boot::preamble;
-use crate::control::Checkpoint;
+use crate::control::{Checkpoint, WholeCheckpoint};
 use crate::page::{WAL_PAGE_BYTES, WalFormat, boundary_before};
 use crate::writer::WalWriter;
 
@@ -59,10 +59,11 @@ pub struct Prologue {
 pub fn prologue(
     format: WalFormat,
     (previous, boot): (Lsn, Lsn),
-    state: Checkpoint,
+    state: impl Into<WholeCheckpoint>,
     in_progress: &InProgress,
 ) -> Option<Prologue> {
-    let next_xid = state.next_xid as u32;
+    let state = state.into();
+    let next_xid = state.common.next_xid as u32;
     let oldest_xid = in_progress.xids.first().copied().unwrap_or(next_xid);
     let latest_completed = if next_xid > FIRST_NORMAL_XID {
         next_xid - 1
@@ -90,9 +91,9 @@ pub fn prologue(
         timeline: format.timeline,
         previous_timeline: format.timeline,
         oldest_active_xid: oldest_xid,
-        ..state
+        ..state.common
     };
-    writer.xlog(CHECKPOINT_ONLINE, &checkpoint.encode());
+    writer.xlog(CHECKPOINT_ONLINE, &state.with(checkpoint).encode(format.version));
     writer.append(RM_STANDBY, RUNNING_XACTS, &[], &running);
     if !in_progress.locks.is_empty() {
         writer.append(RM_STANDBY, STANDBY_LOCK, &[], &locks);

@@ -74,8 +74,8 @@ pub async fn run(job: Job, policy: &Policy, target: Arc<dyn Postgres>, pg_bin: &
     let plans = plan::make(&*job.postgres, &source.client, policy).await?;
     let major = cluster::major(&source.client).await?;
     ensure!(
-        (15..=18).contains(&major),
-        "masked copies need Postgres 15 to 18, and the source has {major}"
+        (15..=19).contains(&major),
+        "masked copies need Postgres 15 to 19, and the source has {major}"
     );
     let programs = Programs::new(pg_bin, major, &job)?;
 

@@ -1,8 +1,9 @@
-//! Warns of branches that too few agents suit, and of indexes that were not rebuilt.
+//! Warns of untested releases of Postgres, of branches that too few agents suit, and of indexes that were not rebuilt.
 
 use std::collections::BTreeSet;
 
 use lakebed_proto::v1::PlatformList;
+use lakebed_types::PgVersion;
 
 use super::report::Findings;
 use super::report::Status::{Unknown, Warning};
@@ -19,6 +20,17 @@ pub fn check(platforms: &Result<PlatformList, String>, out: &mut Findings) {
             );
         }
     };
+    for host in &list.hosts {
+        let (major, minor) = (host.postgres_major, host.postgres_minor);
+        let tested = PgVersion::try_from(major).map(PgVersion::tested_minor);
+        if let Some(tested) = tested.ok().filter(|tested| minor > *tested) {
+            out.add(
+                Warning,
+                format!("agent {} has Postgres {major}.{minor}, and this Lakebed was tested up to {major}.{tested}", host.agent),
+                "keep that release, and check it with `lakebed verify-wal` or upgrade Lakebed",
+            );
+        }
+    }
     // With a single agent, the platform is not what prevents a failover.
     let wanted = BTreeSet::from_iter(list.hosts.iter().map(|host| &host.agent))
         .len()

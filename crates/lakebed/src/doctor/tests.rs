@@ -126,6 +126,11 @@ const FAULTS: &[(Topic, Status, &str, Fault)] = &[
     (Cluster, Failed, "no pageserver", |f| f.inventory().processes.retain(|process| process.role != "pageserver")),
     (Cluster, Failed, "is blocked: no quorum", |f| f.operations.as_mut().unwrap()[0].obstacle = "no quorum".to_owned()),
     (Cluster, Unknown, "operations were not checked", |f| f.operations = Err("refused".to_owned())),
+    (Versions, Warning, "Postgres 17.99, and this Lakebed was tested up to 17.", |f| {
+        let mut host = v1::PlatformOfHost::default();
+        (host.postgres_major, host.postgres_minor) = (17, 99);
+        f.platforms.as_mut().unwrap().hosts.push(host);
+    }),
     (Cluster, Unknown, "the leader is new", |f| f.inventory().complete = false),
     (Store, Failed, "pageserver-1: refused", |f| f.vitals("pageserver-1").store.as_mut().unwrap().problem = "refused".to_owned()),
     (Store, Failed, "s3://other on safekeeper-2", |f| f.vitals("safekeeper-2").store.as_mut().unwrap().address = "s3://other".to_owned()),

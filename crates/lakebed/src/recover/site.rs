@@ -8,10 +8,11 @@ use lakebed_blobstore::{address, file_address};
 use lakebed_control_client::controller::{Client, version_from_wire};
 use lakebed_control_client::listing;
 use lakebed_placement::recovery::Obstacle;
+use lakebed_placement::versions::POSTGRES_19_FORMAT;
 use lakebed_placement::{Node, NodeRole, StateVersion};
 use lakebed_proto::v1;
 use lakebed_storage_format::recovery::Scope;
-use lakebed_transport::version::{BRANCH_VERSION_PROTOCOL, EPOCH_PROTOCOL};
+use lakebed_transport::version::{BRANCH_VERSION_PROTOCOL, EPOCH_PROTOCOL, POSTGRES_19_PROTOCOL};
 use lakebed_types::{NodeId, TenantId};
 
 use super::attempt::Placement;
@@ -65,13 +66,16 @@ pub async fn meet(
                         .all(|(id, node)| node.lost || running.contains_key(id));
                 match Placement::new(backup, without, &running, &lost) {
                     Ok(mut placement) if has_heard_all => {
+                        let (needed, feature) = match placement.state.has_branch_versions() {
+                            _ if backup.tables.format(&backup.state) >= POSTGRES_19_FORMAT => {
+                                (POSTGRES_19_PROTOCOL, "Postgres 19")
+                            }
+                            true => (BRANCH_VERSION_PROTOCOL, "branches of another Postgres version"),
+                            false => (0, ""),
+                        };
                         ensure!(
-                            !placement.state.has_branch_versions()
-                                || status
-                                    .waiting_nodes
-                                    .iter()
-                                    .all(|node| node.protocol >= BRANCH_VERSION_PROTOCOL),
-                            "a node's release does not support this cluster's branches of another Postgres version; upgrade all nodes. Nothing was changed"
+                            status.waiting_nodes.iter().all(|node| node.protocol >= needed),
+                            "a node's release does not support this cluster's {feature}; upgrade all nodes. Nothing was changed"
                         );
                         let store = check_nodes(&args.from, &status, !placement.restored.is_empty())?;
                         placement

@@ -41,7 +41,7 @@ pub fn postgres(pg_bin: Option<&Path>, run_as: &str, settings: &[String]) -> any
     match refusals.collect::<Option<Vec<_>>>().as_deref() {
         None => Ok(()),
         Some([]) => bail!(
-            "Postgres is not installed in a supported version; install one of 15 to 18, or set `pg_bin`"
+            "Postgres is not installed in a supported version; install one of 15 to 19, or set `pg_bin`"
         ),
         Some([.., refusal]) => bail!("`settings`: {refusal}"),
     }

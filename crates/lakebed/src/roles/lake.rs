@@ -80,7 +80,7 @@ pub fn program() -> anyhow::Result<PathBuf> {
     candidates.find(|candidate| candidate.is_file()).with_context(|| {
         format!(
             "the program {PROGRAM} is neither beside lakebed nor on PATH. The Debian package has it; from source, use \
-             `./run --lake` or `cargo install --locked --path crates/services/lake`"
+             `./run --lake` or `cargo install --locked --features postgres-19 --path crates/services/lake`"
         )
     })
 }

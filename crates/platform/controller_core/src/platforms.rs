@@ -36,6 +36,8 @@ type Host = BTreeMap<u32, BTreeMap<String, String>>;
 #[derive(Default)]
 pub(crate) struct Knowledge {
     hosts: BTreeMap<Name, Host>,
+    /// The minor release of each major version. It does not decide where a branch can run.
+    minors: BTreeMap<Name, BTreeMap<u32, u32>>,
     pub(crate) agents_differ: bool,
     /// With the LSN of a fixed endpoint, whose past may have had another platform.
     needs: BTreeMap<(TenantId, TimelineId, Option<u64>), Needs>,
@@ -203,8 +205,14 @@ pub fn report(
             })
         });
         known.hosts.retain(|agent, _| peers.get(agent).is_some());
+        known.minors.retain(|agent, _| peers.get(agent).is_some());
         known.pins.retain(|_, (_, at)| now - *at < PIN_TIME);
     }
+    let minors = report
+        .hosts
+        .iter()
+        .map(|host| (host.postgres_major, host.postgres_minor));
+    known.minors.insert(agent.clone(), minors.collect());
     let host: Host = report
         .hosts
         .into_iter()
@@ -355,6 +363,12 @@ pub fn hosts(agents: &Agents, only: Option<&Name>) -> Vec<v1::PlatformOfHost> {
                 let mut host = v1::PlatformOfHost::default();
                 (host.agent, host.postgres_major, host.components) =
                     (agent.to_string(), *major, components.clone());
+                let minor = agents
+                    .platforms
+                    .minors
+                    .get(agent)
+                    .and_then(|minors| minors.get(major));
+                host.postgres_minor = minor.copied().unwrap_or(0);
                 host
             }));
         }

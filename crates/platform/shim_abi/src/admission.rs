@@ -203,7 +203,7 @@ impl Admission {
 
     /// Whether the tier's version does as well as `page`, which an evictable file held under this word.
     ///
-    /// Unlike a buffer that is being written, this page may be all-visible: vacuum logged that before the word's epoch ended.
+    /// Unlike a buffer that is being written, this page may be all-visible: that was logged before the word's epoch ended.
     pub fn is_in_tier(&self, page: &Page, word: Word) -> bool {
         let is_fetched = word.epoch() == 0;
         word.state() == State::Present
@@ -246,7 +246,7 @@ fn lsn(page: &Page) -> u64 {
     u64::from_le_bytes([e, f, g, h, a, b, c, d])
 }
 
-/// Vacuum sets this flag without advancing the page's LSN.
+/// Vacuum, and in Postgres 19 any scan, sets this flag without advancing the page's LSN.
 pub fn is_all_visible(page: &Page) -> bool {
     half(page, 10) & PD_ALL_VISIBLE != 0
 }

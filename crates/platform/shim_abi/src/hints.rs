@@ -12,7 +12,7 @@ pub(crate) const PD_ALL_VISIBLE: u16 = 0x0004;
 
 /// Whether losing the write of `new` over `old` loses only hints.
 ///
-/// Every other change to a heap page advances its LSN, except that vacuum sets `PD_ALL_VISIBLE` without. Pages with special
+/// Every other change to a heap page advances its LSN, except that `PD_ALL_VISIBLE` is set without. Pages with special
 /// space belong to indexes and sequences, whose rules differ.
 pub fn only_hints_differ(old: &Header, new: &Header) -> bool {
     let half = |header: &Header, at: usize| u16::from_le_bytes([header[at], header[at + 1]]);

@@ -1,7 +1,7 @@
 //! What a file name below the data directory means to the shim.
 //!
 //! Works on bytes and allocates nothing: it runs for every `open` and `stat` of Postgres. Names are from
-//! `common/relpath.c`, `access/slru.c` and `access/xlog_internal.h` of Postgres 15 to 18.
+//! `common/relpath.c`, `access/slru.c` and `access/xlog_internal.h` of Postgres 15 to 19.
 
 /// Longest path in a message (`MAXPGPATH` less its terminator).
 pub const MAX_PATH_BYTES: usize = 1023;
@@ -184,9 +184,9 @@ fn is_relation(name: &[u8]) -> bool {
     is_number(number)
 }
 
-/// Hexadecimal in capitals, four to six digits. (The long names of Postgres 17 are for SLRUs that stay local.)
+/// Hexadecimal in capitals, four to six digits, or the fifteen of the multixact members of Postgres 19.
 fn is_slru(name: &[u8]) -> bool {
-    (4..=6).contains(&name.len()) && name.iter().all(|&b| hex_digit(b).is_some())
+    matches!(name.len(), 4..=6 | 15) && name.iter().all(|&b| hex_digit(b).is_some())
 }
 
 fn hex_digit(byte: u8) -> Option<u32> {
@@ -245,6 +245,7 @@ mod tests {
             "pg_xact/0000",
             "pg_multixact/offsets/001F",
             "pg_multixact/members/14078",
+            "pg_multixact/members/000000000014078",
             "pg_commit_ts/0000",
         ] {
             assert_eq!(classify(managed.as_bytes()), PathKind::Managed, "{managed}");

@@ -10,9 +10,15 @@
 //! | 3 | objects in epochs; in use from the first recovery that moves any |
 //! | 4 | branches of another Postgres version; in use while one exists |
 //! | 5 | manifests of trimmed timelines, which the leader asks for once all nodes speak it |
+//! | 6 | Postgres 19, which a build without that feature lacks; required from controller state format 12 |
+
+use lakebed_types::PgVersion;
 
 /// The newest version that this program speaks.
-pub const PROTOCOL: u32 = 5;
+pub const PROTOCOL: u32 = match PgVersion::NEWEST.major() {
+    ..=18 => TRIM_PROTOCOL,
+    _ => POSTGRES_19_PROTOCOL,
+};
 /// The version that introduced controller state format 4.
 pub const CLUSTER_PROTOCOL: u32 = 2;
 /// The version that introduced epochs in object storage.
@@ -21,6 +27,8 @@ pub const EPOCH_PROTOCOL: u32 = 3;
 pub const BRANCH_VERSION_PROTOCOL: u32 = 4;
 /// The version that introduced trimmed timelines.
 pub const TRIM_PROTOCOL: u32 = 5;
+/// The version that introduced Postgres 19.
+pub const POSTGRES_19_PROTOCOL: u32 = 6;
 /// The oldest.
 pub const OLDEST_PROTOCOL: u32 = 1;
 

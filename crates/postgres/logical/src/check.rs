@@ -157,16 +157,16 @@ async fn examine(
     let (server, findings) = (source.open_any().await?, &mut survey.findings);
     let release = server.number("show server_version_num").await?;
     let (major, minor) = (u32::try_from(release / 10_000)?, release % 10_000);
-    let Some(version) = PgVersion::ALL
-        .into_iter()
-        .find(|known| u32::from(*known) == major)
-    else {
-        findings.push(Error.finding(
-            "version",
-            format!("the source has Postgres {major}"),
-            "use a source with Postgres 15 to 18",
-        ));
-        return Ok(());
+    let version = match PgVersion::try_from(major) {
+        Ok(version) => version,
+        Err(error) => {
+            findings.push(Error.finding(
+                "version",
+                error.to_string(),
+                "use a source with a supported version",
+            ));
+            return Ok(());
+        }
     };
     let Some(bin) = binaries(version).filter(|bin| {
         ["initdb", "pg_dump", "pg_restore"]

@@ -33,15 +33,14 @@ pub(crate) async fn has_extension(bin: &Path, major: u32, name: &str) -> bool {
     output.is_ok_and(|output| has(String::from_utf8_lossy(&output.stdout).trim()))
 }
 
-/// The minor release of the installation's `pg_dump`, which prints `pg_dump (PostgreSQL) 18.1 (Debian 18.1-1)`.
+/// The minor release of the installation's `pg_dump`.
 pub(crate) async fn minor_release(bin: &Path) -> Option<u64> {
     let output = Command::new(bin.join("pg_dump"))
         .arg("--version")
         .output()
         .await
         .ok()?;
-    let release = str::from_utf8(&output.stdout).ok()?.split_whitespace().nth(2)?;
-    release.split_once('.')?.1.parse().ok()
+    lakebed_pghost::programs::minor_of(str::from_utf8(&output.stdout).ok()?).map(u64::from)
 }
 
 /// Without the program `locale`, the copy finds out.

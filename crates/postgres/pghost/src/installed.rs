@@ -8,7 +8,7 @@ use lakebed_types::PgVersion;
 use crate::programs::{ProgramsError, version_of};
 
 /// Version 15 is first, because it was the only default in earlier releases.
-const PREFERENCE: [PgVersion; 4] = [PgVersion::V15, PgVersion::V18, PgVersion::V17, PgVersion::V16];
+const PREFERENCE: [u32; 5] = [15, 19, 18, 17, 16];
 
 /// Directories of binaries, as in `PATH`, that an agent gives a compute. Unless it is empty, the compute uses its `--pg-bin`
 /// only if that has the branch's version.
@@ -20,7 +20,7 @@ pub fn default() -> PathBuf {
     let path = env::var_os("PATH").unwrap_or_default();
     let found = PREFERENCE
         .into_iter()
-        .find_map(of_version)
+        .find_map(|major| of_version(major.try_into().ok()?))
         .or_else(|| unsupported(Path::new("/"), env::split_paths(&path)));
     found.unwrap_or_else(|| PathBuf::from("/usr/lib/postgresql/15/bin"))
 }

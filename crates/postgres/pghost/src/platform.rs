@@ -13,7 +13,7 @@ use anyhow::Context;
 use lakebed_locales::Locales;
 pub use record::{RECORD_FILE, Record};
 
-use crate::programs::major_of;
+use crate::programs::{major_of, minor_of};
 use crate::requirements::library_directory;
 
 /// The version of each component.
@@ -55,6 +55,8 @@ pub fn is_ordering(component: &str) -> bool {
 pub struct Host {
     /// Of Postgres.
     pub major: u32,
+    /// Its minor release; 0 for a beta.
+    pub minor: u32,
     /// What it has.
     pub components: Components,
     /// Also among the components.
@@ -124,8 +126,10 @@ impl Host {
                 }
             }
         }
+        let told = String::from_utf8_lossy(&output.stdout);
         Ok(Host {
-            major: major_of(String::from_utf8_lossy(&output.stdout).trim()).with_context(failed)?,
+            major: major_of(told.trim()).with_context(failed)?,
+            minor: minor_of(&told).unwrap_or(0),
             components,
             locales,
             sources,

@@ -13,7 +13,7 @@ use lakebed_types::{PgVersion, UnsupportedVersion};
 pub enum ProgramsError {
     /// There is no such program, or it cannot be executed.
     #[error(
-        "there is no {path}: install Postgres 15 to 18 (postgresql-15 on Debian 12, postgresql-17 on Debian 13; \
+        "there is no {path}: install Postgres 15 to 19 (postgresql-15 on Debian 12, postgresql-17 on Debian 13; \
          existing data needs the major version that created it), or specify the directory of its binaries (--pg-bin)"
     )]
     Missing {
@@ -77,6 +77,11 @@ pub(crate) fn major_of(told: &str) -> Option<u32> {
     let version = told.strip_prefix("postgres (PostgreSQL) ")?;
     let end = version.find(|c: char| !c.is_ascii_digit());
     version[..end.unwrap_or(version.len())].parse().ok()
+}
+
+/// The minor release in what a program prints for `--version`, as in `pg_dump (PostgreSQL) 18.1 (Debian 18.1-1)`.
+pub fn minor_of(told: &str) -> Option<u32> {
+    told.split_whitespace().nth(2)?.split_once('.')?.1.parse().ok()
 }
 
 #[cfg(test)]

@@ -53,5 +53,7 @@ pub(crate) fn ask<'a>(
     let output = command.output().ok()?;
     let text = String::from_utf8_lossy(&output.stderr);
     let (_, message) = text.lines().find_map(|line| line.split_once("FATAL:"))?;
-    message.contains("parameter").then(|| message.trim().to_owned())
+    // The second is how Postgres 19 refuses `standard_conforming_strings = off`.
+    let is_refusal = message.contains("parameter") || message.contains("string literals");
+    is_refusal.then(|| message.trim().to_owned())
 }

@@ -16,7 +16,7 @@ use lakebed_types::data_directory::{database_directory, tablespace_directory, ta
 use lakebed_types::{Lsn, PgVersion};
 use lakebed_wal::boot::{boot_segment_pieces, shutdown_checkpoint};
 use lakebed_wal::clean_stop::{CleanStop, MARKER_FILE, StopRecord};
-use lakebed_wal::control::{Checkpoint, ControlError, ControlFile};
+use lakebed_wal::control::{Checkpoint, ControlError, ControlFile, HIGH_UNLOGGED_LSN, WholeCheckpoint};
 use lakebed_wal::page::WalFormat;
 
 use crate::storage::layer_handle::Miss;
@@ -181,7 +181,7 @@ pub fn basebackup(
     }
     let state = ControlState::decode(&timeline.control(lsn)?);
     let state = state.map_err(|error| BasebackupError::State(lsn, error.to_string()))?;
-    let next = state.to_checkpoint();
+    let next = state.to_whole_checkpoint();
     items.extend(slru::items(timeline, lsn, &next, slru_on_demand)?);
     items.extend(origins.file());
     let control_file = control_file.ok_or(BasebackupError::NoControlFile(lsn))?;
@@ -247,7 +247,7 @@ pub(crate) fn last_clean_stop(
 fn boot_files(
     timeline: &Timeline,
     (lsn, last_record_start): (Lsn, Lsn),
-    next: Checkpoint,
+    next: WholeCheckpoint,
     control_file: &[u8],
     items: &mut Vec<BackupItem>,
 ) -> Result<(), BasebackupError> {
@@ -264,10 +264,11 @@ fn boot_files(
         // does not say so before its first checkpoint: its own record of a change is not written while it recovers
         // (`UpdateFullPageWrites` of `access/transam/xlog.c`).
         full_page_writes: false,
-        ..next
+        ..next.common
     };
-    let wal = shutdown_checkpoint(format, lsn, last_record_start, checkpoint);
+    let wal = shutdown_checkpoint(format, lsn, last_record_start, next.with(checkpoint));
     let stop = last_clean_stop(timeline, lsn, &control)?;
+    control.set_checkpoint(&next);
     control.shut_down_at(wal.record_start, &wal.checkpoint);
     if let Some(stop) = stop.filter(|stop| stop.last_record == last_record_start) {
         control.set_unlogged_lsn(stop.unlogged_lsn);
@@ -275,6 +276,9 @@ fn boot_files(
             MARKER_FILE,
             StopRecord::Complete(stop).encode().into(),
         ));
+    }
+    if format.version > PgVersion::V18 {
+        control.set_unlogged_lsn(control.unlogged_lsn().max(HIGH_UNLOGGED_LSN));
     }
     items.push(BackupItem::whole(CONTROL_FILE, control.encode().into()));
     let segment_bytes = u64::from(cluster.wal_segment_bytes);

@@ -1,7 +1,7 @@
 //! What WAL replication slots still need: safekeepers keep it in object storage.
 //!
 //! Postgres writes a slot's state to `pg_replslot/<name>/state`, and a compute stores that file here. It is 16 bytes of
-//! header, the slot's name (64 bytes), four numbers of 4 bytes, and then `restart_lsn`, in Postgres 15 to 18. After that comes why
+//! header, the slot's name (64 bytes), four numbers of 4 bytes, and then `restart_lsn`, in Postgres 15 to 19. After that comes why
 //! the slot was invalidated, 0 if it was not (in 15 the LSN at which it was): such a slot needs nothing, whatever position it has.
 
 use lakebed_types::Lsn;

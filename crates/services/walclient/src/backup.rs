@@ -131,7 +131,8 @@ impl RunningServer {
         if control.system_identifier() != server.format.system_identifier {
             bail!("the control file in the base backup is of another cluster");
         }
-        control.shut_down_at(label.checkpoint, &begin.checkpoint);
+        control.set_checkpoint(&begin.checkpoint);
+        control.shut_down_at(label.checkpoint, &begin.checkpoint.common);
         let running = ImportRunning {
             start_lsn: begin.start.0,
             last_record_start: begin.last_record_start.0,

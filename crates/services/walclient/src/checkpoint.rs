@@ -8,7 +8,7 @@ use lakebed_pgwire::Backend;
 use lakebed_pgwire::backup::BackupLabel;
 use lakebed_pgwire::replication::{self, Walsender};
 use lakebed_types::Lsn;
-use lakebed_wal::control::{CHECKPOINT_BYTES, Checkpoint};
+use lakebed_wal::control::WholeCheckpoint;
 use lakebed_wal::page::{WalFormat, boundary_before};
 use lakebed_wal::stream::{RawRecord, WalDecoder};
 
@@ -32,7 +32,7 @@ pub struct Begin {
     /// Start of the record that ends there.
     pub last_record_start: Lsn,
     /// State as of then.
-    pub checkpoint: Checkpoint,
+    pub checkpoint: WholeCheckpoint,
 }
 
 /// Reads the WAL from the backup's redo LSN to its checkpoint record, which the server has written before it sends the
@@ -73,8 +73,9 @@ pub async fn find(
                 let kind = record.info & INFO_MASK;
                 let is_checkpoint =
                     record.rmid == RMGR_XLOG && matches!(kind, CHECKPOINT_ONLINE | CHECKPOINT_SHUTDOWN);
-                let checkpoint = is_checkpoint.then(|| decode(&record.main_data, format)).flatten();
-                let checkpoint = checkpoint.filter(|checkpoint| checkpoint.redo == label.redo);
+                let checkpoint = WholeCheckpoint::decode(&record.main_data, format.version);
+                let checkpoint =
+                    checkpoint.filter(|checkpoint| is_checkpoint && checkpoint.common.redo == label.redo);
                 let checkpoint = checkpoint.with_context(|| {
                     format!(
                         "the record at {} is not the checkpoint that backup_label names",
@@ -96,9 +97,4 @@ pub async fn find(
             }
         }
     }
-}
-
-fn decode(main_data: &[u8], format: WalFormat) -> Option<Checkpoint> {
-    let bytes: &[u8; CHECKPOINT_BYTES] = main_data.first_chunk()?;
-    Some(Checkpoint::decode(bytes, format.version))
 }

@@ -39,15 +39,8 @@ impl Server {
             .split(|c: char| !c.is_ascii_digit())
             .next()
             .unwrap_or_default();
-        let version = major
-            .parse::<u32>()
-            .ok()
-            .and_then(|major| PgVersion::try_from(major).ok());
-        let version = version.ok_or_else(|| {
-            WrongServer(format!(
-                "the server is Postgres {major}; only versions 15 to 18 are supported"
-            ))
-        })?;
+        let version = PgVersion::try_from(major.parse().unwrap_or(0u32));
+        let version = version.map_err(|error| WrongServer(format!("the server's version: {error}")))?;
         let is_standby = connection.parameter("in_hot_standby") == Some("on");
         let rows = connection.query("IDENTIFY_SYSTEM").await?;
         let system_identifier = rows.text("systemid").and_then(|text| text.parse().ok());

@@ -7,7 +7,7 @@ use lakebed_control_client::controller::{version_from_wire, version_to_wire};
 use lakebed_placement::{Command, Node, NodeRole, StateVersion};
 use lakebed_proto::metadata::FENCING_TOKEN;
 use lakebed_proto::v1;
-use lakebed_transport::version::PROTOCOL;
+use lakebed_transport::version::{PROTOCOL, TRIM_PROTOCOL};
 use lakebed_types::NodeId;
 use lakebed_types::fence::Fence;
 use tokio::time::timeout;
@@ -35,6 +35,8 @@ pub struct Nodes {
     pub store: Store,
     /// The newest state of which each has heard.
     pub seen: BTreeMap<NodeId, StateVersion>,
+    /// Those that run a release without Postgres 19.
+    pub outdated: Vec<NodeId>,
     incarnations: BTreeMap<NodeId, u64>,
     fences: BTreeMap<NodeId, Fence>,
     starts: u64,
@@ -105,7 +107,11 @@ impl Nodes {
             address,
             incarnation,
             timelines: timelines as _,
-            protocol: PROTOCOL,
+            protocol: if self.outdated.contains(&node) {
+                TRIM_PROTOCOL
+            } else {
+                PROTOCOL
+            },
             store: STORE.to_owned(),
             seen: self.seen.get(&node).map(version_to_wire),
             ..Default::default()

@@ -99,6 +99,15 @@ impl Cluster {
         }
     }
 
+    /// In a new cluster, makes the offsets of multixact members pass 2^32 after 9,216 of them.
+    pub fn skip_multixact_members(&mut self) {
+        let mut reset = self.installation().program("pg_resetwal");
+        run(reset.args(["-O", "4294958080", "-D"]).arg(self.data_dir()));
+        // pg_resetwal leaves a control file that says wal_level=minimal, which recovery refuses.
+        self.start(&["fsync=off"]);
+        self.stop(Stop::Clean);
+    }
+
     /// What it was made with and runs on.
     pub fn installation(&self) -> &Installation {
         &self.installation

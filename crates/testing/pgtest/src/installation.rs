@@ -7,11 +7,12 @@ use std::process::Command;
 use std::sync::{LazyLock, Mutex};
 use std::{env, fmt, fs, thread};
 
+use lakebed_types::PgVersion;
+
 use crate::{is_full_run, other_user, run};
 
-/// The releases that `tests/postgres-builds` provides; of version 15, any. The second release of 17 and of 18 changed the
-/// heap records.
-pub const RELEASES: [(u16, u16); 6] = [(15, 0), (16, 14), (17, 10), (17, 11), (18, 4), (18, 6)];
+/// The releases that `tests/postgres-builds` provides; of version 15, any. The heap records differ between those of 17.
+pub const RELEASES: [(u16, u16); 6] = [(15, 0), (16, 16), (17, 10), (17, 12), (18, 7), (19, 0)];
 
 /// Clients that speak to a server of any version, so that those of another installation will do.
 const CLIENTS: [&str; 3] = ["psql", "pgbench", "pg_isready"];
@@ -109,7 +110,26 @@ impl Installation {
 
     /// The newest supported release.
     pub fn newest() -> Installation {
+        Installation::need(19, 0)
+    }
+
+    /// A release of 18 that has `pg_upgrade`.
+    pub fn upgrading_18() -> Installation {
         Installation::need(18, 6)
+    }
+
+    /// Debian's build of 19, which has `pg_upgrade`. It may be a release candidate.
+    pub fn upgrading_19() -> Installation {
+        let newest = Installation::need(19, 0);
+        Installation {
+            bin_dir: newest.bin_dir.with_file_name("debian/usr/lib/postgresql/19/bin"),
+            ..newest
+        }
+    }
+
+    /// Its major version.
+    pub fn version(&self) -> PgVersion {
+        u32::from(self.major).try_into().expect("a supported version")
     }
 
     /// The releases that this run covers: the oldest and the newest major version, or in a full run all of [`RELEASES`].

@@ -35,12 +35,12 @@ fn each_installation_is_tested_once() {
 #[test]
 #[should_panic(expected = "a scoped thread panicked")]
 fn what_fails_on_one_installation_fails() {
-    Installation::each(|installation| assert_ne!(installation.major, 18));
+    Installation::each(|installation| assert_ne!(installation.major, 19));
 }
 
 #[test]
 fn a_cluster_has_checksums_when_asked_for() {
-    for (major, minor) in [(15, 0), (18, 6)] {
+    for (major, minor) in [(15, 0), (19, 0)] {
         let options = InitOptions {
             data_checksums: true,
             ..InitOptions::default()
@@ -57,18 +57,18 @@ fn a_missing_version_names_the_command_that_provides_it() {
     Installation::need(99, 1);
 }
 
-/// Why there are two releases of 17 and of 18: a record that clears bits of the visibility map names the map's block in
+/// Why there are two releases of 17: a record that clears bits of the visibility map names the map's block in
 /// the later ones alone.
 #[test]
 #[ignore = "needs every release: run ./test --full"]
 fn the_later_releases_refer_to_the_visibility_map() {
     for (major, minor, refers) in [
         (15, 0, false),
-        (16, 14, false),
+        (16, 16, false),
         (17, 10, false),
-        (17, 11, true),
-        (18, 4, false),
-        (18, 6, true),
+        (17, 12, true),
+        (18, 7, true),
+        (19, 0, true),
     ] {
         let installation = Installation::need(major, minor);
         let mut cluster = Cluster::init_with(&installation, &InitOptions::default());

@@ -83,7 +83,7 @@ impl Cluster {
             database_versions: base.database_versions.clone(),
             two_phase: base.two_phase.clone(),
             tablespaces: base.tablespaces.clone(),
-            control: ControlState::from_checkpoint(&base.control.checkpoint()),
+            control: ControlState::from_whole_checkpoint(&base.control.whole_checkpoint()),
             missing: BTreeMap::new(),
             gist_pruned: FxHashSet::default(),
             maps_lost: FxHashSet::default(),

@@ -126,7 +126,7 @@ impl Pair {
             );
             cluster.add(&[agent]);
         }
-        install_18(&cluster, &Installation::newest().bin_dir);
+        install_18(&cluster, &Installation::upgrading_18().bin_dir);
         std::os::unix::fs::symlink(cluster.path("a1/binaries"), cluster.path("a2/binaries")).unwrap();
         let mut stock = Cluster::init();
         stock.start(STOCK);

@@ -193,7 +193,7 @@ fn a_new_endpoint_in_the_past_postpones_the_expiry_of_its_backup() {
 fn every_name_has_the_rows_that_its_clients_saw() {
     use Operation::*;
     let cluster = Hosted::start(&["a1"]);
-    install_18(&cluster, &Installation::newest().bin_dir);
+    install_18(&cluster, &Installation::upgrading_18().bin_dir);
     cluster.sql("acme-main", "create table t as select 0 n");
     let main = Branch {
         name: "main".to_owned(),

@@ -58,7 +58,7 @@ fn start() -> Hosted {
         &Installation::default_15(),
         &["--shards=1", "--branch=first"],
     );
-    crate::major_upgrade::install_18(&cluster, &Installation::newest().bin_dir);
+    crate::major_upgrade::install_18(&cluster, &Installation::upgrading_18().bin_dir);
     let generated = cluster.json(&["endpoint", "password", LIVE]).remove(0);
     let roles = format!(
         "set password_encryption = 'scram-sha-256'; alter role postgres password '{PASSWORD}'; create role app login"

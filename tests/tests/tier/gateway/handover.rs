@@ -393,7 +393,7 @@ fn the_next_leader_rolls_back_a_move_whose_reply_was_lost() {
 
 #[test]
 fn sessions_survive_a_minor_upgrade_and_computes_that_fail_to_start() {
-    let (old, new, directory) = (Installation::need(18, 4), Installation::newest(), temp_dir());
+    let (old, new, directory) = (Installation::need(18, 6), Installation::need(18, 7), temp_dir());
     assert_ne!(old.minor, new.minor);
     let link = directory.path().join("postgres");
     symlink(old.bin_dir.parent().unwrap(), &link).unwrap();

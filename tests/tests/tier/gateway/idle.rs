@@ -239,7 +239,7 @@ fn parked_sessions_resume_with_their_settings_and_statements() {
             wait_until("the session to end", || gateway.metric("sessions") == 2);
         }
 
-        check_literals(&rig, &gateway);
+        check_literals(&rig, &gateway, installation.major);
         wait_until("the sessions to end", || gateway.metric("sessions") == 2);
 
         // A client that leaves wakes nothing.
@@ -253,7 +253,7 @@ fn parked_sessions_resume_with_their_settings_and_statements() {
 }
 
 /// A statement keeps its meaning, keeps the endpoint awake, or fails.
-fn check_literals(rig: &Rig, gateway: &Running) {
+fn check_literals(rig: &Rig, gateway: &Running, major: u16) {
     let mut raw = Raw::log_in(gateway, "postgres");
     raw.query("create table u (a int); create procedure p(inout timestamptz) language sql as 'select $1'");
     for (statement, change, error) in [
@@ -278,7 +278,8 @@ fn check_literals(rig: &Rig, gateway: &Running) {
         (
             r"set app.path = 'a\b'",
             "set standard_conforming_strings = off",
-            Some("[0A000"),
+            // Since 19, that is refused.
+            (major < 19).then_some("[0A000"),
         ),
         ("select '01/13/2020'::date", "set datestyle = dmy", Some("[22008")),
     ] {

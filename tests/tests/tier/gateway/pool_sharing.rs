@@ -48,7 +48,10 @@ fn clients_share_caches_but_nothing_that_they_could_notice() {
         plans_follow_settings(&mut pair);
         variables_have_the_callers_types(&mut pair);
         no_function_is_compiled_for_another_role_or_path(&mut pair);
-        backslashes_follow_the_caller(&mut pair);
+        // Since 19, `standard_conforming_strings` is always on.
+        if postgres.major < 19 {
+            backslashes_follow_the_caller(&mut pair);
+        }
         statistics_are_the_clients_own(&mut pair);
         ignored_requests_are_counted(&mut pair);
         let sql = "SET application_name=own; select current_query()";
@@ -158,12 +161,6 @@ fn plans_follow_settings([first, second]: &mut [Raw; 2]) {
         );
         assert_has(&first.query("select f()"), usual);
     }
-    first.query(&define(r"length('\n')"));
-    assert_has(
-        &second.query("set local standard_conforming_strings = off; select f()"),
-        "(1)",
-    );
-    assert_has(&first.query("select f()"), "(2)");
 }
 
 fn variables_have_the_callers_types([first, second]: &mut [Raw; 2]) {
@@ -268,6 +265,13 @@ fn no_function_is_compiled_for_another_role_or_path([first, second]: &mut [Raw; 
 }
 
 fn backslashes_follow_the_caller([first, second]: &mut [Raw; 2]) {
+    first.query(r"create or replace function f() returns text language plpgsql as $$ begin return length('\n'); end $$");
+    assert_has(
+        &second.query("set local standard_conforming_strings = off; select f()"),
+        "(1)",
+    );
+    assert_has(&first.query("select f()"), "(2)");
+
     first.query(r"create function raises() returns int language plpgsql as $$ begin raise '<\x41>'; end $$");
     let off = "select set_config('standard_conforming_strings', 'off', true), raises()";
     assert_has(&second.query(off), "<A>");

@@ -45,7 +45,7 @@ impl Site {
         let main = connection_of(&cluster.json(&["endpoint", "password", "acme-main"])[0]);
         sql(&main, "create table t (n int)");
 
-        let (gate, real) = (temp_dir(), Installation::newest().bin_dir);
+        let (gate, real) = (temp_dir(), Installation::upgrading_18().bin_dir);
         for entry in fs::read_dir(&real)
             .unwrap()
             .flatten()

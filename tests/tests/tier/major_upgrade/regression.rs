@@ -161,13 +161,19 @@ fn assert_equals_stock(path: &[Installation]) {
 #[test]
 #[ignore = "upgrades the whole regression database twice: run ./test --full"]
 fn from_15_to_18_equals_stock_pg_upgrade() {
-    assert_equals_stock(&[Installation::newest()]);
+    assert_equals_stock(&[Installation::upgrading_18()]);
 }
 
 #[test]
 #[ignore = "further Postgres versions: run ./test --full"]
 fn every_other_pair_and_two_in_a_row_equal_stock_pg_upgrade() {
-    for path in [[(16, 14), (17, 11)], [(16, 14), (18, 6)], [(17, 11), (18, 6)]] {
+    for path in [[(16, 14), (17, 12)], [(16, 14), (18, 6)], [(17, 12), (18, 6)]] {
         assert_equals_stock(&path.map(|(major, minor)| Installation::need(major, minor)));
     }
+}
+
+#[test]
+#[ignore = "upgrades the whole regression database twice: run ./test --full"]
+fn from_15_to_19_equals_stock_pg_upgrade() {
+    assert_equals_stock(&[Installation::upgrading_19()]);
 }

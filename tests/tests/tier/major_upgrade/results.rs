@@ -41,7 +41,7 @@ const CARRIED: &str = "
 
 #[test]
 fn affected_indexes_are_rebuilt_and_differences_are_carried_over_or_named() {
-    let (local, new) = (Local::new(), Installation::newest());
+    let (local, new) = (Local::new(), Installation::upgrading_18());
     let up = local.start();
     let main = up.connection.clone();
     sql(&main, SCHEMA);
@@ -99,4 +99,30 @@ fn affected_indexes_are_rebuilt_and_differences_are_carried_over_or_named() {
     local.run("compute start main", true);
     assert_eq!(index(), rebuilt, "a later start has repeated the rebuild");
     up.interrupt();
+}
+
+/// `pg_upgrade` writes both files of the multixacts again, with wider offsets.
+#[test]
+fn multixacts_survive_an_upgrade_to_19() {
+    let local = Local::new();
+    let up = local.start();
+    let main = up.connection.clone();
+    sql(
+        &main,
+        "create table m as select generate_series(1, 3000) id, 0 v; alter table m add primary key (id)",
+    );
+    // Only the members tell that the first versions are dead.
+    let update = "do $$ begin for i in 1..3000 loop
+          perform from m where id = i for key share;
+          begin update m set v = v + 1 where id = i; exception when division_by_zero then null; end;
+        end loop; end $$";
+    sql(&main, update);
+    local.upgrade("main --switch", &Installation::upgrading_19(), true);
+    let rows = "select count(*), sum(v), current_setting('max_locks_per_transaction') from m";
+    assert_eq!(
+        (version(&main), sql(&main, rows)),
+        ("19".into(), "3000|3000|128".into())
+    );
+    sql(&main, update);
+    assert_eq!(sql(&main, rows), "3000|6000|128");
 }

@@ -135,6 +135,9 @@ fn replayed_wal_gives_postgres_s_own_files() {
 fn replay_and_compare(installation: &Installation) {
     let tablespace = temp_dir();
     let mut cluster = Cluster::init_with(installation, &InitOptions::default());
+    if installation.major >= 19 {
+        cluster.skip_multixact_members();
+    }
     cluster.start(&workload::SETTINGS);
     cluster.stop(Stop::Clean);
     let data = cluster.data_dir();
@@ -142,7 +145,7 @@ fn replay_and_compare(installation: &Installation) {
     let mut replica = Replica::new(
         &data,
         start.version(),
-        ControlState::from_checkpoint(&start.checkpoint()),
+        ControlState::from_whole_checkpoint(&start.whole_checkpoint()),
     );
     assert!(replica.control.commit_ts_active());
 
@@ -160,6 +163,8 @@ fn replay_and_compare(installation: &Installation) {
     // Before the last checkpoint tells its counters, replay has arrived at them by itself.
     let (own, real) = (replica.control.to_checkpoint(), end.checkpoint());
     assert_eq!(counters(own), counters(real));
+    let epoch = replica.control.to_whole_checkpoint().member_epoch;
+    assert_eq!(epoch, u32::from(installation.major >= 19));
     assert!((real.next_oid..=real.next_oid + OID_PREFETCH).contains(&own.next_oid));
     assert_eq!(
         (own.oldest_commit_ts_xid, own.newest_commit_ts_xid),
@@ -170,7 +175,7 @@ fn replay_and_compare(installation: &Installation) {
         (real.oldest_multi, real.oldest_multi_db)
     );
     replica.replay(&last.decode().unwrap());
-    assert_eq!(replica.control.to_checkpoint(), real);
+    assert_eq!(replica.control.to_whole_checkpoint(), end.whole_checkpoint());
     assert_eq!(replica.two_phase_files(), prepared);
     compare_files(&replica, &data);
     let maps = compare_visibility_maps(&replica, &data);

@@ -120,6 +120,27 @@ fn every_version_freezes_prunes_and_vacuums_alike() {
 }
 
 #[test]
+fn a_prune_record_of_19_that_only_marks_the_page_keeps_its_lsn() {
+    let mut page = five_tuples();
+    page::set_prunable(&mut page, 700);
+    let marked = replay(&page, &[record(PgVersion::V19, 0x10, &[0, 1], &[])]);
+    assert_eq!(
+        (page::flags(&marked), page::lsn(&marked)),
+        (page::ALL_VISIBLE, Lsn(0))
+    );
+    assert_eq!(marked[20..24], [0; 4]);
+    let pruned = replay(
+        &page,
+        &[record(PgVersion::V19, 0x20, &[0x44, 3], &bytes(&[1, 5]))],
+    );
+    assert_eq!(page::lsn(&pruned), Lsn(0x140));
+    for unknown in [2, 5] {
+        let record = record(PgVersion::V19, 0x10, &[0, unknown], &[]);
+        assert!(redo_block(&record, &record.blocks[0], &mut page).is_err());
+    }
+}
+
+#[test]
 fn parts_that_do_not_fit_are_refused() {
     let rows: [(&[u8], Vec<u8>); 5] = [
         (&[1], bytes(&[1, 5])),

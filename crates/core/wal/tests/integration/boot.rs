@@ -48,7 +48,7 @@ fn wal_from(cluster: &Cluster, format: WalFormat, from: Lsn) -> Vec<u8> {
 fn make_stateless(cluster: &Cluster, format: WalFormat) -> (Lsn, Lsn) {
     let (boot, previous) = end_of_wal(cluster, format);
     let mut control = control_file(cluster);
-    let wal = shutdown_checkpoint(format, boot, previous, control.checkpoint());
+    let wal = shutdown_checkpoint(format, boot, previous, control.whole_checkpoint());
     control.shut_down_at(wal.record_start, &wal.checkpoint);
 
     let data = cluster.data_dir();

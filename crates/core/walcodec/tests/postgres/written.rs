@@ -3,7 +3,7 @@
 use std::fs;
 
 use lakebed_pgtest::{Cluster, Installation};
-use lakebed_types::{Lsn, PgVersion};
+use lakebed_types::Lsn;
 use lakebed_wal::page::WalFormat;
 use lakebed_wal::stream::WalDecoder;
 use lakebed_walcodec::stream::{Decoder, Encoder, Method};
@@ -24,7 +24,7 @@ pub fn written(cluster: &Cluster, installation: &Installation) -> Written {
     let data = cluster.data_dir();
     let control = fs::read(data.join("global/pg_control")).unwrap();
     let format = WalFormat {
-        version: PgVersion::try_from(u32::from(installation.major)).unwrap(),
+        version: installation.version(),
         timeline: 1,
         system_identifier: u64::from_le_bytes(control[..8].try_into().unwrap()),
         segment_bytes: SEGMENT as u32,

@@ -58,7 +58,7 @@ impl Postgres for Recorded {
 #[test]
 fn a_copy_of_a_standby_works_and_has_no_original_value() {
     Installation::newest().or_each(|installation| {
-        if matches!((installation.major, installation.minor), (16, 14) | (18, 4)) {
+        if installation.major == 16 {
             return eprintln!(
                 "not run on {installation}, whose build lacks citext and the foreign data wrappers"
             );

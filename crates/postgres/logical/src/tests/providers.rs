@@ -85,7 +85,7 @@ async fn a_providers_objects_are_omitted_or_followed_through_its_publication() {
     }
 
     // Version 18 has had fewer minor releases.
-    let earlier = |_| Some(Installation::newest().bin_dir);
+    let earlier = |_| Some(Installation::need(18, 6).bin_dir);
     assert_mentions(
         &check(&scoped("Vault", None, true), &plan, earlier).await.findings,
         &format!("the source has Postgres {postgres} and the agent 15."),

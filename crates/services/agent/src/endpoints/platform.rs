@@ -109,6 +109,7 @@ fn probe_all(common: &Common) -> Vec<Host> {
 fn describe(host: &Host) -> v1::PlatformOfHost {
     let mut described = v1::PlatformOfHost::default();
     (described.postgres_major, described.components) = (host.major, host.components.clone());
+    described.postgres_minor = host.minor;
     described
 }
 

@@ -23,7 +23,7 @@ use lakebed_proposer::quorum::Written;
 use lakebed_proposer::spans::Spans;
 use lakebed_shim_abi::path::WalSegment;
 use lakebed_shim_abi::region::Region;
-use lakebed_types::Lsn;
+use lakebed_types::{Lsn, PgVersion};
 use lakebed_wal::boot::first_record_position;
 use lakebed_wal::page::{WAL_PAGE_BYTES, WalFormat};
 use lakebed_wal::stream::{RawRecord, RecordRef, StreamError, WalDecoder};
@@ -43,8 +43,7 @@ const BATCH_LOOK: Duration = Duration::from_millis(20);
 const IDLE_LOOK: Duration = Duration::from_secs(2);
 /// Longer XLOG records are page images, which are not worth a copy.
 const MAX_CHECKPOINT_BYTES: usize = 256;
-/// `XLOG_HEAP2_VISIBLE`, and the offset of `xl_info` in a record.
-const VISIBLE: u8 = 0x40;
+/// The offset of `xl_info` in a record.
 const INFO_AT: usize = 16;
 /// Ring entries taken at a time.
 const MAX_ENTRIES: usize = 256;
@@ -256,11 +255,12 @@ impl WalSource {
         let mut note = |record: RecordRef<'_>| {
             ends.push(record.end);
             let manager = record.resource_manager();
-            if manager == rmgr::HEAP2 && record.bytes[INFO_AT] & rmgr::INFO_MASK == VISIBLE {
-                self.region
-                    .slot_table()
-                    .is_vacuumed()
-                    .store(true, Ordering::Relaxed);
+            if manager == rmgr::HEAP2 {
+                let table = self.region.slot_table();
+                let is_vacuumed = table.is_vacuumed();
+                if !is_vacuumed.load(Ordering::Relaxed) && marks_all_visible(self.format.version, &record) {
+                    is_vacuumed.store(true, Ordering::Relaxed);
+                }
             }
             if manager == rmgr::TRANSACTION
                 || manager == rmgr::XLOG && record.bytes.len() <= MAX_CHECKPOINT_BYTES
@@ -329,5 +329,16 @@ impl WalSource {
             at = until;
         }
         Ok(out)
+    }
+}
+
+/// For a record of Heap2. In Postgres 19 a prune record does that, and then names the map's page too.
+fn marks_all_visible(version: PgVersion, record: &RecordRef<'_>) -> bool {
+    match record.bytes[INFO_AT] & rmgr::INFO_MASK {
+        0x10..=0x30 if version > PgVersion::V18 => {
+            let raw = record.to_raw(version);
+            raw.decode().is_ok_and(|record| record.blocks.len() > 1)
+        }
+        kind => kind == 0x40,
     }
 }

@@ -49,8 +49,9 @@ const DATABASE_DIRECTORIES: [&str; 10] = [
     "pg_xact",
 ];
 /// Settings that name a file or directory which Postgres reads.
-const PATH_SETTINGS: [&str; 9] = [
+const PATH_SETTINGS: [&str; 10] = [
     "hba_file",
+    "hosts_file",
     "ident_file",
     "krb_server_keyfile",
     "ssl_ca_file",
@@ -288,6 +289,25 @@ fn referenced(data: &Path, configuration: &Configuration) -> BTreeSet<PathBuf> {
             let targets = lists.chain(directive.map(|(_, target)| target.trim()));
             pending.extend(targets.map(|target| resolve(&file, target.trim_matches('"'))));
         }
+    }
+    if configuration.get("ssl_sni").is_some() {
+        let hosts = configuration
+            .get("hosts_file")
+            .map_or("pg_hosts.conf", |setting| &setting.value);
+        let hosts = resolve(Path::new(MAIN_FILE), hosts);
+        let text = LocalFiles(data).read(&hosts).unwrap_or_default();
+        // The host's name comes first, and then its certificate, key and authority.
+        for line in String::from_utf8_lossy(&text).lines() {
+            let files = line
+                .split('#')
+                .next()
+                .unwrap_or_default()
+                .split_whitespace()
+                .skip(1)
+                .take(3);
+            paths.extend(files.map(|file| resolve(Path::new(MAIN_FILE), file.trim_matches('"'))));
+        }
+        paths.insert(hosts);
     }
     let relative = paths
         .iter()

@@ -10,7 +10,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::{fs, io};
 
 const DIRECTORY: &str = "pg_logical/snapshots";
-/// `SLOT_MAGIC`, and offsets in `ReplicationSlotOnDisk` (`replication/slot.c`) of Postgres 15 to 18.
+/// `SLOT_MAGIC`, and offsets in `ReplicationSlotOnDisk` (`replication/slot.c`) of Postgres 15 to 19.
 const MAGIC: u32 = 0x0105_1ca1;
 const DATABASE: usize = 80;
 const RESTART_LSN: usize = 96;

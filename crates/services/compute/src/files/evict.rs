@@ -6,7 +6,7 @@
 //! * of a relation's main fork, or of its free space map, which the shim logs. The tier's visibility maps are not the server's own, and
 //!   SLRUs are small;
 //! * logged. An unlogged relation has a fork `init` beside it. Pages without a position in WAL are new, or of an index that is being
-//!   built (GiST, GIN and SP-GiST give them position 1, `GistBuildLSN`);
+//!   built (GiST, GIN and SP-GiST give them position 1, `GistBuildLSN`). Before that fork exists, [`HIGH_UNLOGGED_LSN`] tells in Postgres 19;
 //! * without a vacuum cycle id. A vacuum that is under way finds by it which B-tree pages were split meanwhile
 //!   (`access/nbtree/README`), and redo does not restore it.
 //!
@@ -25,6 +25,7 @@ use lakebed_shim_abi::SEGMENT_BLOCKS;
 use lakebed_shim_abi::backpressure::{Consumer, MAX_PAUSES, PAUSE};
 use lakebed_shim_abi::word::{PINNED, State, Word};
 use lakebed_types::{Lsn, PAGE_SIZE};
+use lakebed_wal::control::HIGH_UNLOGGED_LSN;
 use rustix::fs::{FallocateFlags, fallocate};
 
 use super::Files;
@@ -32,8 +33,6 @@ use super::command_ids::{CommandIds, HeapPage};
 use super::slots::{SlotFile, Slots};
 use crate::local_cache::free_bytes;
 
-/// Greatest cycle id (`access/nbtree.h`).
-const MAX_BT_CYCLE_ID: u16 = 0xFF7F;
 /// Blocks that are held at a time, and freed in one call. Who wants one of them waits.
 const RUN: u32 = 128;
 /// The most of them that are present. Each is read while the earlier ones are held.
@@ -337,7 +336,7 @@ impl<'a> Sweep<'a> {
             return None;
         }
         if !is_settled {
-            self.is_other_method = btree_cycle(&page).is_none() && HeapPage::parse(&page).is_none();
+            self.is_other_method = page::btree_cycle(&page).is_none() && HeapPage::parse(&page).is_none();
             if self.is_other_method || page::lsn(&page) <= horizon.boot {
                 return None;
             }
@@ -382,14 +381,8 @@ fn offset(block: u32) -> u64 {
 
 /// Whether the tier's version of this page does as well, once it has all of its WAL.
 fn is_replaceable(page: &[u8; PAGE_SIZE]) -> bool {
-    page::lsn(page) > Lsn(1) && btree_cycle(page).is_none_or(|cycle| cycle == 0)
-}
-
-/// The vacuum cycle ID of a B-tree page (`BTPageOpaqueData` in `access/nbtree.h`).
-fn btree_cycle(page: &[u8; PAGE_SIZE]) -> Option<u16> {
-    let last = u16::from_le_bytes([page[PAGE_SIZE - 2], page[PAGE_SIZE - 1]]);
-    // Access methods whose special space is as long end theirs with a number above `MAX_BT_CYCLE_ID`.
-    (page::special(page) == PAGE_SIZE - 16 && last <= MAX_BT_CYCLE_ID).then_some(last)
+    (Lsn(2)..HIGH_UNLOGGED_LSN).contains(&page::lsn(page))
+        && page::btree_cycle(page).is_none_or(|cycle| cycle == 0)
 }
 
 /// A pass that saves no command IDs.
@@ -435,8 +428,13 @@ mod tests {
             ),
             (page(0x5000, btree, 0), true, "of a B-tree"),
             (page(0x5000, btree, 3), false, "split during a vacuum"),
-            (page(0x5000, btree, MAX_BT_CYCLE_ID), false, "the same, late"),
+            (page(0x5000, btree, 0xFF7F), false, "the same, late"),
             (page(0x5000, 8176, 0xFF80), true, "of a hash index"),
+            (
+                page(HIGH_UNLOGGED_LSN.0, 8176, 0xFF80),
+                false,
+                "of an unlogged one",
+            ),
         ] {
             assert_eq!(is_replaceable(&page), expected, "{what}");
         }

@@ -15,7 +15,7 @@ use lakebed_shim_abi::FileId;
 use lakebed_shim_abi::region::{Region, SlotRef};
 use lakebed_shim_abi::slots::{Inode, Slot, SlotTable};
 use lakebed_shim_abi::word::{State, Word, futex};
-use lakebed_types::data_directory::{RELATION_SEGMENT_BLOCKS, SLRU_SEGMENT_PAGES};
+use lakebed_types::data_directory::{RELATION_SEGMENT_BLOCKS, SLRU_SEGMENT_PAGES, slru_file};
 use lakebed_types::{ForkNumber, PageKey, PgVersion, RelTag, SlruKind};
 use rustix::fs::{Mode, OFlags};
 use rustix::process::{Resource, getrlimit};
@@ -233,7 +233,7 @@ impl Slots {
             Pages::Relation { rel, first } => {
                 relation_path(self.version, rel, first / RELATION_SEGMENT_BLOCKS)
             }
-            Pages::Slru { kind, first } => format!("{}/{:04X}", kind.directory(), first / SLRU_SEGMENT_PAGES),
+            Pages::Slru { kind, first } => slru_file(self.version, kind, first / SLRU_SEGMENT_PAGES),
         })
     }
 

@@ -107,7 +107,7 @@ async fn boot(config: ComputeConfig, position: Position) -> anyhow::Result<Repli
         settings.isolate_workers();
     }
     configuration::pin_recovery(&mut settings, &config, branch.version, follows);
-    let limits = configuration::pin_limits(&mut settings, control.standby_limits(), in_progress.xids.len());
+    let limits = configuration::pin_limits(&mut settings, &control, in_progress.xids.len());
     let log = ServerLog::prepare(&instance, &mut settings)?;
     let extension_files = ExtensionFiles::restore(&instance, log, None, false)?;
     let catalogue = backup.catalogue.clone();
@@ -208,7 +208,7 @@ fn prepare_recovery(
 ) -> anyhow::Result<()> {
     let (data, owner) = (instance.config.data_dir(), instance.owner());
     let format = instance.branch.format();
-    let prologue = prologue(format, (previous, lsn), control.checkpoint(), in_progress);
+    let prologue = prologue(format, (previous, lsn), control.whole_checkpoint(), in_progress);
     let prologue = prologue
         .with_context(|| format!("the boot records do not fit before the record from {previous} to {lsn}"))?;
     // The primary's boot checkpoint occupies the place of real WAL, and its slots belong to its own consumers.

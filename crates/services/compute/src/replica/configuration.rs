@@ -8,7 +8,7 @@ use anyhow::{Context, anyhow, ensure};
 use lakebed_page_client::catalogue::CatalogueClient;
 use lakebed_types::PgVersion;
 use lakebed_types::data_directory::is_inside;
-use lakebed_wal::control::STANDBY_LIMITS;
+use lakebed_wal::control::{ControlFile, standby_defaults};
 
 use crate::config::ComputeConfig;
 use crate::configuration::settings::Settings;
@@ -80,14 +80,15 @@ pub(super) fn pin_recovery(
     settings.pin("wal_retrieve_retry_interval", retry, RECOVERY);
 }
 
-/// Raises the [`STANDBY_LIMITS`] to the primary's, and returns the values up to which the primary may raise its own.
+/// Raises the settings of [`standby_defaults`] to the primary's, and returns the values up to which the primary may raise its own.
 ///
 /// Postgres normally tracks at most 64 subtransactions of a transaction, and finds the parents of the others in
 /// `pg_subtrans`. Those of `open_xids` are unknown here, so unused slots of prepared transactions make room for all.
-pub(super) fn pin_limits(settings: &mut Settings, primary: [u32; 5], open_xids: usize) -> [u32; 5] {
+pub(super) fn pin_limits(settings: &mut Settings, control: &ControlFile, open_xids: usize) -> [u32; 5] {
+    let (primary, defaults) = (control.standby_limits(), standby_defaults(control.version()));
     settings.defaults.allow_any_primary();
     std::array::from_fn(|index| {
-        let (name, default) = STANDBY_LIMITS[index];
+        let (name, default) = defaults[index];
         let configured = settings
             .configured(name)
             .or_else(|| settings.defaults.get(name))

@@ -9,7 +9,7 @@ import { button, notice, prose } from "../ui/widgets.js";
 
 /** @typedef {(result: Api.Branch) => void} Done */
 
-const VERSIONS = [18, 17, 16];
+const VERSIONS = [19, 18, 17, 16];
 const POLL_MS = 500;
 /** Requests in a row that may fail before the dialog gives up. */
 const MAX_FAILURES = 60;

@@ -200,7 +200,7 @@ struct NewTenant {
     /// Default: seven days.
     retention: Option<RetentionChanges>,
     /// Major version, which must be installed on this controller's host. Default: that of the controller's `pg_bin`.
-    #[schema(minimum = 15, maximum = 18)]
+    #[schema(minimum = 15, maximum = 19)]
     postgres_version: Option<u32>,
     /// Encrypt its data under this key: `file:///PATH`, `vault://MOUNT/KEY` or `aws-kms://KEY`.
     encryption_key: Option<String>,

@@ -24,7 +24,7 @@ super::rules::routes! {
 #[serde(deny_unknown_fields)]
 struct NewUpgrade {
     /// The new major version.
-    #[schema(minimum = 16, maximum = 18)]
+    #[schema(minimum = 16, maximum = 19)]
     to: u32,
     /// Create a branch of this name, and leave the source as it is.
     name: Option<NewName>,

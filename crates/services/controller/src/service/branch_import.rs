@@ -62,7 +62,7 @@ pub async fn finish_branch_import(
     let (tenant, timeline) = import_of(log, &request.tenant, &request.timeline_id).await?;
     let imported = request.imported.unwrap_or_default();
     let step = UpgradeStep::Finish {
-        cluster: wire::cluster(imported.cluster.as_ref())?,
+        cluster: log.admit_cluster(imported.cluster.as_ref()).await?,
         start_lsn: Lsn(imported.start_lsn),
         last_record: Lsn(imported.last_record_start),
         shards: request.shards,

@@ -114,7 +114,8 @@ pub async fn finish_copy(
     );
     let (_, timeline) = convert::timeline(branch.timeline.as_ref())
         .map_err(|error| Status::invalid_argument(error.to_string()))?;
-    let (log, cluster) = (Log::of(controller), wire::cluster(imported.cluster.as_ref())?);
+    let log = Log::of(controller);
+    let cluster = log.admit_cluster(imported.cluster.as_ref()).await?;
     let is_other = log
         .state()
         .cluster_of(row.branch.tenant, timeline)

@@ -10,10 +10,10 @@ use lakebed_placement::operation::{Operation, OperationId};
 use lakebed_placement::records::{RECORD_FORMAT, RecordChange};
 use lakebed_placement::replicated::Recall;
 use lakebed_placement::replicated::{TABLE_FORMAT, TableChange, Tables};
-use lakebed_placement::versions::BRANCH_VERSION_FORMAT;
-use lakebed_placement::{Command, Outcome, Rejection, State};
+use lakebed_placement::versions::{BRANCH_VERSION_FORMAT, POSTGRES_19_FORMAT};
+use lakebed_placement::{ClusterIdentity, Command, Outcome, Rejection, State};
 use lakebed_proto::{convert, v1};
-use lakebed_transport::version::BRANCH_VERSION_PROTOCOL;
+use lakebed_transport::version::{BRANCH_VERSION_PROTOCOL, POSTGRES_19_PROTOCOL};
 use lakebed_types::{TenantId, TimelineId};
 use tonic::{Code, Status};
 
@@ -115,10 +115,36 @@ impl<'a> Log<'a> {
 
     /// Refuses unless every controller and storage node can handle a branch with its own version.
     pub fn check_branch_versions(self) -> Result<()> {
-        let controllers = self.controllers_before(BRANCH_VERSION_FORMAT).into_iter();
+        let feature = "branches of another Postgres version";
+        self.check_support(feature, BRANCH_VERSION_FORMAT, BRANCH_VERSION_PROTOCOL)
+    }
+
+    /// Refuses a major version of Postgres unless every controller and storage node can serve it.
+    pub fn check_major(self, major: u32) -> Result<()> {
+        if major < 19 || self.format() >= POSTGRES_19_FORMAT {
+            return Ok(());
+        }
+        self.check_support("Postgres 19", POSTGRES_19_FORMAT, POSTGRES_19_PROTOCOL)
+    }
+
+    /// The cluster of an import, which may then be proposed. From then on, no node is admitted that cannot serve it.
+    pub async fn admit_cluster(self, cluster: Option<&v1::ClusterIdentity>) -> Result<ClusterIdentity> {
+        let cluster = wire::cluster(cluster)?;
+        let major = cluster.postgres_major.major();
+        if major >= 19 && self.format() < POSTGRES_19_FORMAT {
+            self.0.active().await?;
+            self.check_major(major)?;
+            self.require_tables().await?;
+            self.propose_table(TableChange::AdmitPostgres19).await?;
+        }
+        Ok(cluster)
+    }
+
+    fn check_support(self, feature: &str, format: u32, protocol: u32) -> Result<()> {
+        let controllers = self.controllers_before(format).into_iter();
         let nodes = self
             .0
-            .decide(|core, state| core.nodes.older_than(state, BRANCH_VERSION_PROTOCOL));
+            .decide(|core, state| core.nodes.older_than(state, protocol));
         let old: Vec<String> = controllers
             .chain(nodes.iter().map(|id| format!("node {id}")))
             .collect();
@@ -126,7 +152,7 @@ impl<'a> Log<'a> {
             return Ok(());
         }
         Err(Status::failed_precondition(format!(
-            "not known to support branches of another Postgres version: {}; upgrade, start or remove each, and try again",
+            "not known to support {feature}: {}; upgrade, start or remove each, and try again",
             old.join(", ")
         )))
     }

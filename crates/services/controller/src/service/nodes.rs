@@ -8,9 +8,10 @@ use lakebed_controller_core::inventory::role_name;
 use lakebed_controller_core::nodes::protocol_in_use;
 use lakebed_controller_core::roster;
 use lakebed_controller_core::standing::Standing;
+use lakebed_placement::versions::POSTGRES_19_FORMAT;
 use lakebed_placement::{Change, Command, Evacuation, NodeRole, Rejection};
 use lakebed_proto::v1;
-use lakebed_transport::version::{OLDEST_PROTOCOL, PROTOCOL, negotiate};
+use lakebed_transport::version::{OLDEST_PROTOCOL, POSTGRES_19_PROTOCOL, PROTOCOL, negotiate};
 use lakebed_types::NodeId;
 use tonic::Status;
 
@@ -50,6 +51,11 @@ pub async fn register_node(
             "it speaks protocol versions {} to {}, and the controllers {OLDEST_PROTOCOL} to {PROTOCOL}; upgrade the controllers first, one release at a time",
             report.oldest_protocol, report.protocol
         )));
+    }
+    if report.protocol < POSTGRES_19_PROTOCOL && log.format() >= POSTGRES_19_FORMAT {
+        return Err(Status::failed_precondition(
+            "that build does not support Postgres 19, which this cluster uses; upgrade the node",
+        ));
     }
     let seen = report.seen.as_ref().map(version_from_wire);
     // If the store is unreachable, only heartbeats can tell a new leader that it is outdated, before it acts.

@@ -14,8 +14,8 @@ use super::restore::plan_reset;
 use super::{BranchPoints, Log, Result, Views, random_id};
 use crate::controller::Controller;
 use crate::followers::freshness;
+use crate::operations;
 use crate::wire::lake;
-use crate::{operations, wire};
 
 pub(super) async fn commit(log: Log<'_>, change: RenewalChange) -> Result<lakebed_placement::Outcome> {
     log.commit_table(TableChange::Renewal(change.into())).await
@@ -60,7 +60,8 @@ pub(super) async fn imported(
     root: Root,
     imported: Imported,
 ) -> Result<()> {
-    let (log, cluster) = (Log::of(controller), wire::cluster(imported.cluster.as_ref())?);
+    let log = Log::of(controller);
+    let cluster = log.admit_cluster(imported.cluster.as_ref()).await?;
     // Each `initdb` makes another cluster.
     if !log.state().has_branch_versions() {
         log.check_branch_versions()?;

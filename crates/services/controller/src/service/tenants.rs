@@ -296,8 +296,8 @@ pub async fn finish_import_as(
     wrap: impl FnOnce(Command) -> Command,
 ) -> Result<v1::TenantInfo> {
     let log = Log::of(controller);
-    let cluster = wire::cluster(request.cluster.as_ref())?;
     let tenant = log.tenant_id(&request.tenant).await?;
+    let cluster = log.admit_cluster(request.cluster.as_ref()).await?;
     let finish = wrap(Command::FinishImport {
         tenant,
         start_lsn: Lsn(request.start_lsn),

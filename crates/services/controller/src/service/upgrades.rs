@@ -131,6 +131,7 @@ async fn plan(
     );
     let mut upgrade = log.look(|state| upgrade_of(state, tenant, request)).await?;
     upgrade.no_reindex = no_reindex;
+    log.check_major(upgrade.version)?;
     if !log.state().has_branch_versions() {
         log.check_branch_versions()?;
     }

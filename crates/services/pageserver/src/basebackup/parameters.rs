@@ -11,7 +11,7 @@ use lakebed_wal::control::ControlFile;
 use super::BasebackupError;
 use crate::timeline::Timeline;
 
-/// The last logged settings, as bytes 172..200 of `pg_control`. Absent until they first change.
+/// The last logged settings, in the layout of `pg_control`. Absent until they first change.
 pub(crate) const FILE: &str = ".lakebed/parameters";
 
 /// The content of [`FILE`].

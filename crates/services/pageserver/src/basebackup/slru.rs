@@ -8,10 +8,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use lakebed_ingest::slru::entries_per_page;
-use lakebed_types::data_directory::SLRU_SEGMENT_PAGES;
-use lakebed_types::{Lsn, PAGE_SIZE, PageKey, SlruKind};
-use lakebed_wal::control::Checkpoint;
+use lakebed_ingest::slru::entries_per_page_in;
+use lakebed_types::data_directory::{SLRU_SEGMENT_PAGES, slru_file};
+use lakebed_types::{Lsn, PAGE_SIZE, PageKey, PgVersion, SlruKind};
+use lakebed_wal::control::WholeCheckpoint;
 
 use super::{BackupItem, BasebackupError};
 use crate::timeline::Timeline;
@@ -25,7 +25,7 @@ type Segment = (SlruKind, u64);
 pub(super) fn items(
     timeline: &Timeline,
     lsn: Lsn,
-    next: &Checkpoint,
+    next: &WholeCheckpoint,
     on_demand: bool,
 ) -> Result<Vec<BackupItem>, BasebackupError> {
     let pages: Vec<(SlruKind, u64)> = timeline.catalogue(|catalogue| catalogue.slru_pages(lsn).collect());
@@ -34,14 +34,15 @@ pub(super) fn items(
         let segment = segments.entry((kind, page / SLRU_SEGMENT_PAGES)).or_default();
         segment.push(page % SLRU_SEGMENT_PAGES);
     }
+    let version = timeline.identity.cluster.postgres_major;
     let later = if on_demand {
-        later(&segments, next)
+        later(version, &segments, next)
     } else {
         BTreeSet::new()
     };
     let mut items = Vec::new();
     for ((kind, segment), pages) in segments {
-        let path = format!("{}/{segment:04X}", kind.directory());
+        let path = slru_file(version, kind, segment);
         let bytes = pages.last().map_or(0, |last| last + 1) * PAGE_SIZE as u64;
         if later.contains(&(kind, segment)) {
             items.push(BackupItem::OnDemand { path, bytes });
@@ -62,20 +63,24 @@ pub(super) fn items(
 }
 
 /// The segments whose pages a compute asks for when it reads them. `segments` holds the pages of each in order.
-fn later(segments: &BTreeMap<Segment, Vec<u64>>, next: &Checkpoint) -> BTreeSet<Segment> {
+fn later(
+    version: PgVersion,
+    segments: &BTreeMap<Segment, Vec<u64>>,
+    next: &WholeCheckpoint,
+) -> BTreeSet<Segment> {
     if segments.values().map(Vec::len).sum::<usize>() <= FEW_PAGES {
         return BTreeSet::new();
     }
     let written = SlruKind::ALL.map(|kind| {
         let entry = match kind {
             // The epoch is in the high half.
-            SlruKind::Clog | SlruKind::CommitTs => next.next_xid as u32,
-            SlruKind::MultiXactOffsets => next.next_multi,
-            SlruKind::MultiXactMembers => next.next_multi_offset,
+            SlruKind::Clog | SlruKind::CommitTs => u64::from(next.common.next_xid as u32),
+            SlruKind::MultiXactOffsets => next.common.next_multi.into(),
+            SlruKind::MultiXactMembers => next.next_member(),
         };
         (
             kind,
-            u64::from(entry / entries_per_page(kind)) / SLRU_SEGMENT_PAGES,
+            entry / entries_per_page_in(version, kind) / SLRU_SEGMENT_PAGES,
         )
     });
     // A page in the middle that does not exist reads as zeros in a file, and cannot be asked for.
@@ -92,8 +97,7 @@ fn later(segments: &BTreeMap<Segment, Vec<u64>>, next: &Checkpoint) -> BTreeSet<
 #[cfg(test)]
 mod tests {
     use super::*;
-    use lakebed_types::PgVersion;
-    use lakebed_wal::control::CHECKPOINT_BYTES;
+    use lakebed_wal::control::{CHECKPOINT_BYTES, Checkpoint};
 
     fn segments(of: &[(SlruKind, u64, &[u64])]) -> BTreeMap<Segment, Vec<u64>> {
         let segment = |(kind, number, pages): &(SlruKind, u64, &[u64])| ((*kind, *number), pages.to_vec());
@@ -128,8 +132,11 @@ mod tests {
             // It ends early, which is no hole.
             (CommitTs, 3),
         ];
-        assert_eq!(later(&there, &next), BTreeSet::from(expected));
+        assert_eq!(
+            later(PgVersion::V18, &there, &next.into()),
+            BTreeSet::from(expected)
+        );
         let few = segments(&[(Clog, 0, &whole), (CommitTs, 3, &whole)]);
-        assert_eq!(later(&few, &next), BTreeSet::new());
+        assert_eq!(later(PgVersion::V18, &few, &next.into()), BTreeSet::new());
     }
 }

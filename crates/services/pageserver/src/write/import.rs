@@ -21,7 +21,7 @@ use lakebed_layer::{Memtable, SpareMemory, ValueKind};
 use lakebed_redo::{checksum, page};
 use lakebed_types::data_directory::RELATION_SEGMENT_BLOCKS;
 use lakebed_types::data_directory::tablespace_directory;
-use lakebed_types::{Lsn, PAGE_SIZE, PageKey, RelTag, ShardIdentity};
+use lakebed_types::{ForkNumber, Lsn, PAGE_SIZE, PageKey, PgVersion, RelTag, ShardIdentity};
 use lakebed_wal::boot::first_record_position;
 use lakebed_wal::control::{ControlError, ControlFile};
 use lakebed_wal::page::WalFormat;
@@ -220,6 +220,22 @@ pub(crate) fn check_page(
     Ok(())
 }
 
+/// Postgres 19 gives unlogged B-trees fake LSNs, which they do not need to keep. A compute would take one beyond the `end` of the
+/// cluster's WAL for that of a logged change; see [`lakebed_wal::control::HIGH_UNLOGGED_LSN`].
+fn without_fake_lsn(end: Lsn, key: PageKey, bytes: &[u8; PAGE_SIZE]) -> Option<Box<[u8; PAGE_SIZE]>> {
+    let PageKey::Rel { rel, block } = key else {
+        return None;
+    };
+    (rel.fork == ForkNumber::Main && page::lsn(bytes) > end && page::btree_cycle(bytes).is_some()).then(
+        || {
+            let mut changed = Box::new(*bytes);
+            page::set_lsn(&mut changed, Lsn(0));
+            checksum::update(bytes, &mut changed, block);
+            changed
+        },
+    )
+}
+
 /// An import under way.
 struct Reading<'a> {
     import: &'a Import,
@@ -246,7 +262,14 @@ impl Reading<'_> {
                 let hides_parent = self.portion_lsn.is_some() && matches!(key, PageKey::Slru { .. });
                 if self.import.shard.owns(&key) && (hides_parent || *bytes != [0; PAGE_SIZE]) {
                     let lsn = self.portion_lsn.unwrap_or(self.import.start);
-                    let taken = self.images.push(key, lsn, ValueKind::Image, bytes);
+                    let has_fakes =
+                        backup_start.is_none() && self.import.cluster.postgres_major > PgVersion::V18;
+                    let changed = has_fakes
+                        .then(|| without_fake_lsn(self.import.start, key, bytes))
+                        .flatten();
+                    let taken =
+                        self.images
+                            .push(key, lsn, ValueKind::Image, changed.as_deref().unwrap_or(bytes));
                     taken.map_err(|error| TimelineError::Internal(error.to_string()))?;
                 }
             }
@@ -288,7 +311,7 @@ impl Reading<'_> {
             for (oid, place) in &self.import.circumstances.tablespaces {
                 self.entry(Entry::File(tablespace_directory(*oid), Some(place.clone())));
             }
-            let control = ControlState::from_checkpoint(&self.import.control.checkpoint());
+            let control = ControlState::from_whole_checkpoint(&self.import.control.whole_checkpoint());
             self.changes.control(self.import.start, &control);
         }
         std::mem::take(&mut self.changes)

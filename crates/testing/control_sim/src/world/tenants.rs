@@ -187,3 +187,40 @@ fn a_large_directory_may_take_longer_than_everything_else() {
         create_from(Directory(2 * PATIENCE)).await.unwrap();
     });
 }
+
+#[test]
+fn postgres_19_waits_for_every_node_and_then_admits_no_older_one() {
+    struct Of19;
+    impl ImportSource for Of19 {
+        async fn import(&self, target: &ImportTarget) -> Result<v1::ImportResponse, BootstrapError> {
+            let mut imported = Directory(Duration::ZERO).import(target).await?;
+            imported.cluster.as_mut().unwrap().postgres_major = 19;
+            Ok(imported)
+        }
+    }
+    scenario(1, async {
+        start().await;
+        let node = SAFEKEEPERS[0];
+        for (format, outdated, expected) in [
+            (FORMAT - 1, vec![], "controller".to_owned()),
+            (FORMAT, vec![node], format!("node {node}")),
+        ] {
+            site(|s| (s.nodes.outdated = outdated, s.group.announce(format)));
+            sleep(Duration::from_secs(10)).await;
+            let error = create_from(Of19).await.unwrap_err().to_string();
+            assert!(
+                error.contains(&format!("support Postgres 19: {expected}")),
+                "{error}"
+            );
+        }
+        site(|s| s.nodes.outdated.clear());
+        sleep(Duration::from_secs(10)).await;
+        create_from(Of19).await.unwrap();
+        site(|s| s.nodes.outdated.push(node));
+        let heartbeat = rpc!(
+            register_node,
+            tonic::Request::new(site(|s| s.nodes.heartbeat(node)))
+        );
+        refused(heartbeat.await, Code::FailedPrecondition, "Postgres 19");
+    });
+}

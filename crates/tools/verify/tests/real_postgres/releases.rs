@@ -1,4 +1,4 @@
-//! Every installed release of Postgres 15 to 18: all page records that SQL makes, also under concurrency, against the
+//! Every installed release of Postgres 15 to 19: all page records that SQL makes, also under concurrency, against the
 //! images in the records and against stock recovery; and what a pageserver stores of a record must do what the record
 //! does.
 
@@ -108,6 +108,8 @@ fn every_release_is_verified() {
         let (versions, bytes) = met.stored;
         println!("{installation}: {versions} versions of pages are stored in {bytes} bytes");
         heap_coverage(&met, installation);
+        let switches = report.of("XLOG", "LOGICAL_DECODING_STATUS_CHANGE").seen;
+        assert_eq!(switches > 0, installation.major >= 19);
         if everything {
             index_coverage(&met);
             let seen = |rmgr: &str, operation: &str| report.of(rmgr, operation).seen;
@@ -138,10 +140,20 @@ fn is_latest_of_its_major(installation: &Installation) -> bool {
         .all(|other| other.major != installation.major || other.minor <= installation.minor)
 }
 
+/// Bits of the map that a load and a scan set, and logical decoding that is switched on and off.
+const NEW_IN_19: &str = "
+    BEGIN; CREATE TABLE loaded (n int); COPY loaded FROM PROGRAM 'seq 3000' (FREEZE); COMMIT;
+    CREATE TABLE scanned (n int PRIMARY KEY); INSERT INTO scanned SELECT generate_series(1, 3000);
+    SELECT sum(n) FROM scanned;
+    REPACK (CONCURRENTLY) scanned;";
+
 fn load(primary: &Cluster, everything: bool) {
     let (scale, transactions) = if is_full_run() { ("2", "150") } else { ("1", "60") };
     run(primary.client("pgbench").args(["-i", "-q", "-s", scale]));
     primary.sql(workloads::DDL);
+    if primary.installation().major >= 19 {
+        primary.sql(NEW_IN_19);
+    }
     if everything {
         primary.sql(&format!("{ONLY_INDEX_IMAGES}{}", workloads::INDEXES));
         primary.sql(&format!("{WITHOUT_GIST_IMAGES}{}", workloads::GIST_DEAD));
@@ -202,7 +214,10 @@ fn assert_checked(met: &Met, kinds: impl IntoIterator<Item = (u8, u8)>) {
 
 /// Heap, B-trees, sequences, and the pages of visibility maps in all their roles.
 pub fn heap_coverage(met: &Met, installation: &Installation) {
-    let mut expected_maps = vec![(9, 0x40, 0)];
+    let mut expected_maps = match installation.major {
+        ..=18 => vec![(9, 0x40, 0)],
+        _ => vec![(9, 0x10, 1), (9, 0x20, 1), (9, 0x30, 1)],
+    };
     if installation.names_map_pages() {
         expected_maps.extend([
             (9, 0x50, 1),
@@ -217,7 +232,7 @@ pub fn heap_coverage(met: &Met, installation: &Installation) {
         assert!(met.maps.contains(&role), "no map page as {role:x?}");
     }
     let heap = [0x00, 0x10, 0x20, 0x40, 0x50, 0x60, 0x70].map(|op| (10, op));
-    let heap2 = [0x10, 0x20, 0x30, 0x40, 0x50].map(|op| (9, op));
+    let heap2 = [0x10, 0x20, 0x30, 0x50].map(|op| (9, op));
     let btree = [0x00, 0x10, 0x30, 0x40, 0x50, 0x60, 0x70, 0x80, 0xA0, 0xB0, 0xC0].map(|op| (11, op));
     assert_checked(met, heap.into_iter().chain(heap2).chain(btree).chain([(15, 0)]));
 }

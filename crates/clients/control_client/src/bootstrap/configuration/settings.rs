@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use lakebed_pgconf::{MAIN_FILE, managed, syntax};
-use lakebed_wal::control::ControlFile;
+use lakebed_wal::control::{ControlFile, standby_defaults};
 
 use super::layout::is_inside;
 use super::{Adapter, BootstrapError, ImportNote, RELOCATED, REMEDY};
@@ -17,12 +17,16 @@ const TLS_FILES: [(&str, &str); 5] = [
     ("ssl_dh_params_file", ""),
 ];
 
+const NO_HOSTS: &str = "the certificates of pg_hosts.conf are for the source's host names";
+
 /// Why a setting must not apply on a compute, if so.
 fn removal(name: &str, value: &str) -> Option<&'static str> {
     managed::refusal(name, value).or(match name {
         _ if value.is_empty() => None,
         "hba_file" | "ident_file" => Some(RELOCATED),
         "allow_alter_system" => Some("the source's operator no longer manages the configuration"),
+        "hosts_file" => Some(NO_HOSTS),
+        "ssl_sni" if syntax::boolean(value) == Some(true) => Some(NO_HOSTS),
         "unix_socket_group" => Some("the group belongs to the source's host"),
         "log_directory" if value.starts_with('/') || value.contains("..") => {
             Some("a compute must not write to the source's directories")
@@ -43,25 +47,21 @@ fn removal(name: &str, value: &str) -> Option<&'static str> {
     })
 }
 
-/// The settings in `pg_control` that differ from their defaults. The offsets are the same in all supported versions.
+/// The settings in `pg_control` that differ from their defaults.
 fn recorded_settings(control: &ControlFile) -> Vec<(&'static str, String)> {
-    let bytes = control.encode();
-    let word = |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
-    let numbers = [
-        ("max_connections", 180, 100),
-        ("max_worker_processes", 184, 8),
-        ("max_wal_senders", 188, 10),
-        ("max_prepared_transactions", 192, 0),
-        ("max_locks_per_transaction", 196, 64),
-    ];
-    let changed = numbers
+    let limits = standby_defaults(control.version())
         .into_iter()
-        .filter(|&(_, at, default)| word(at) != default);
-    let mut settings: Vec<_> = changed
-        .map(|(name, at, _)| (name, word(at).to_string()))
+        .zip(control.standby_limits());
+    let mut settings: Vec<_> = limits
+        .filter(|((_, default), value)| value != default)
+        .map(|((name, _), value)| (name, value.to_string()))
         .collect();
-    settings.extend((word(172) == 2).then(|| ("wal_level", "logical".to_owned())));
-    settings.extend((bytes[200] != 0).then(|| ("track_commit_timestamp", "on".to_owned())));
+    settings.extend((control.wal_level() == 2).then(|| ("wal_level", "logical".to_owned())));
+    settings.extend(
+        control
+            .has_commit_timestamps()
+            .then(|| ("track_commit_timestamp", "on".to_owned())),
+    );
     settings
 }
 

@@ -261,3 +261,18 @@ fn an_adoption_has_format_10() {
         entries.iter().map(|entry| entry.encode().unwrap()),
     );
 }
+
+#[test]
+fn admitting_postgres_19_raises_the_format_for_good() {
+    let (mut whole, admit) = (
+        Replicated::from(initialized(active())),
+        entry(TableChange::AdmitPostgres19),
+    );
+    assert_eq!(whole.apply(&admit), Ok(Outcome::Applied));
+    whole.apply(&entry(TableChange::Begin)).unwrap();
+    assert_eq!(whole.format(), 12);
+    crate::fixture::golden(
+        "controller-commands-12.jsonl",
+        [admit.encode().unwrap()].into_iter(),
+    );
+}
