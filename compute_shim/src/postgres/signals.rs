@@ -1,5 +1,6 @@
 //! Changes how a backend is cancelled or terminated.
 
+use core::mem::transmute;
 use std::sync::OnceLock;
 
 use libc::c_int;
@@ -53,27 +54,32 @@ unsafe fn signal(function: Function, call: Opaque) -> usize {
 
 /// From now on, a cancel ends this backend if `must_exit`, which runs in a signal handler.
 pub(crate) fn exit_at_cancel(must_exit: fn() -> bool) {
-    type Handler = unsafe extern "C" fn(c_int);
-    static NEXT: OnceLock<Handler> = OnceLock::new();
+    type Plain = unsafe extern "C" fn(c_int);
+    type WithSender = unsafe extern "C" fn(c_int, *mut libc::siginfo_t, Opaque);
+    static NEXT: OnceLock<libc::sigaction> = OnceLock::new();
     static MUST_EXIT: OnceLock<fn() -> bool> = OnceLock::new();
-    extern "C" fn on_cancel(signal: c_int) {
-        // SAFETY: a signal handler may call both.
+    extern "C" fn on_cancel(signal: c_int, sender: *mut libc::siginfo_t, context: Opaque) {
+        let next = NEXT.get().expect("set before the handler");
+        // SAFETY: a signal handler may call these. The flag, which Postgres 19 sets, tells the arguments of its handler.
         unsafe {
             if MUST_EXIT.get().expect("set before the handler")() {
                 libc::raise(libc::SIGTERM);
             }
-            NEXT.get().expect("set before the handler")(signal);
+            match next.sa_flags & libc::SA_SIGINFO {
+                0 => transmute::<usize, Plain>(next.sa_sigaction)(signal),
+                _ => transmute::<usize, WithSender>(next.sa_sigaction)(signal, sender, context),
+            }
         }
     }
     MUST_EXIT.get_or_init(|| must_exit);
-    // SAFETY: zeros are a valid action, and without `SA_SIGINFO` a handler has one argument.
+    // SAFETY: zeros are a valid action, and the new handler has the arguments of `SA_SIGINFO`.
     unsafe {
         let mut action: libc::sigaction = core::mem::zeroed();
         libc::sigaction(libc::SIGINT, core::ptr::null(), &raw mut action);
-        let is_plain = action.sa_sigaction > libc::SIG_IGN && action.sa_flags & libc::SA_SIGINFO == 0;
-        if check(is_plain, "the cancel handler") {
-            NEXT.get_or_init(|| core::mem::transmute::<usize, Handler>(action.sa_sigaction));
-            action.sa_sigaction = on_cancel as Handler as usize;
+        if check(action.sa_sigaction > libc::SIG_IGN, "the cancel handler") {
+            NEXT.get_or_init(|| action);
+            action.sa_sigaction = on_cancel as WithSender as usize;
+            action.sa_flags |= libc::SA_SIGINFO;
             libc::sigaction(libc::SIGINT, &raw const action, core::ptr::null_mut());
         }
     }
