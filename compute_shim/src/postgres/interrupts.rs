@@ -7,7 +7,7 @@ use super::table::declare;
 use super::{Opaque, Text, bytes, is_server, major};
 
 declare! {
-    headers { "miscadmin.h" "storage/aio.h" "storage/lwlock.h" "storage/proc.h" "utils/wait_event.h" }
+    headers { "miscadmin.h" "storage/aio.h" "storage/bufmgr.h" "storage/lwlock.h" "storage/proc.h" "utils/wait_event.h" }
     symbols {
         QueryCancelPending: &'static AtomicI32;
         ProcDiePending: &'static AtomicI32;
@@ -18,6 +18,7 @@ declare! {
         CritSectionCount: &'static AtomicU32;
         ProcessInterrupts: unsafe extern "C" fn();
         ForEachLWLockHeldByMe: unsafe extern "C" fn(unsafe extern "C" fn(Opaque, c_int, Opaque), Opaque), is Optional;
+        BufferIsLockedByMe: unsafe extern "C" fn(c_int) -> bool, in 19..;
         pgaio_have_staged: unsafe extern "C" fn() -> bool, in 18..;
         my_wait_event_info: *const *const u32;
         pgstat_get_wait_event: unsafe extern "C" fn(u32) -> Text;
@@ -85,7 +86,8 @@ pub(crate) fn is_terminated() -> bool {
     ProcDiePending.load(Relaxed) != 0
 }
 
-/// The lightweight locks of this process, each of which holds interrupts once. Zero in releases that do not list them, such as 19.
+/// The lightweight locks of this process, each of which holds interrupts once. Some releases do not list them,
+/// and 19 reveals only those of buffers.
 pub(crate) fn locks_held() -> u32 {
     unsafe extern "C" fn count(_lock: Opaque, _mode: c_int, total: Opaque) {
         // SAFETY: the counter below.
@@ -95,6 +97,12 @@ pub(crate) fn locks_held() -> u32 {
     if let Some(for_each_lock) = ForEachLWLockHeldByMe.find() {
         // SAFETY: it only walks an array of this process.
         unsafe { for_each_lock(count, (&raw mut total).cast()) };
+    }
+    if let Some(is_locked) = BufferIsLockedByMe.find() {
+        // SAFETY: it looks up a valid buffer among the pins of this process.
+        total += (1..=super::maps::buffer_count())
+            .filter(|buffer| unsafe { is_locked(*buffer) })
+            .count() as u32;
     }
     total
 }

@@ -60,6 +60,11 @@ declare! {
     facts { "offsetof(BufferDesc, tag) == 0" "sizeof(RelFileLocator) == 12" "sizeof(BufferDesc::state) == 4 || __BYTE_ORDER__ == __ORDER_LITTLE_ENDIAN__" "sizeof(DBState) == 4" }
 }
 
+pub(super) fn buffer_count() -> c_int {
+    // SAFETY: the postmaster set it before it started this process.
+    unsafe { NBuffers.read() }
+}
+
 /// Of this process.
 static LAST_RECORD_END: AtomicU64 = AtomicU64::new(0);
 
@@ -101,7 +106,7 @@ pub(crate) fn write_back() {
     const WANTED: u32 = BM_DIRTY | BM_PERMANENT;
     // SAFETY: the descriptors are in shared memory. They are read without a lock, and the pin fails unless the tag is still right.
     unsafe {
-        for index in 0..NBuffers.read() {
+        for index in 0..buffer_count() {
             let descriptor = BufferDescriptors
                 .read()
                 .byte_add(index as usize * DESCRIPTOR_BYTES.get());
