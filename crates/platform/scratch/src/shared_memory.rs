@@ -24,9 +24,8 @@ struct Header {
     _creator: i32,
     _sizes: [usize; 2],
     control: u32,
-    _index: usize,
-    device: u64,
-    inode: u64,
+    /// The device and inode of the data directory. Before Postgres 19, a pointer precedes them.
+    tail: [u64; 3],
 }
 
 /// Call it before the data directory in `home` is removed. A postmaster that exits leaves nothing.
@@ -51,7 +50,11 @@ fn try_remove(home: &Path) -> io::Result<()> {
     let id = id.ok_or(io::ErrorKind::InvalidData)?;
     let header = header(id, data.uid())?;
     // The ID may be another server's by now.
-    if (header.magic, header.device, header.inode) != (HEADER_MAGIC, data.dev(), data.ino()) {
+    let is_own = header
+        .tail
+        .windows(2)
+        .any(|pair| pair == [data.dev(), data.ino()]);
+    if header.magic != HEADER_MAGIC || !is_own {
         return Err(io::ErrorKind::InvalidData.into());
     }
     let removed = remove_dynamic(header.control, data.uid());
