@@ -7,6 +7,7 @@ inBrowser(async (page) => {
   await page.goto("/console/#/tenants/acme");
   await treeItem(page, "main").getByText("main").click();
   await button(page, "Upgrade").click();
+  await page.getByLabel("New version", { exact: true }).selectOption("18");
   await page.getByLabel("Action", { exact: true }).selectOption("switch");
   await confirm(page, "Start", { "Branch name": "old" });
   await page.getByRole("dialog").getByText("A reset from old goes back to 15").waitFor({ timeout: 400_000 });

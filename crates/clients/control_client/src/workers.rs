@@ -6,7 +6,7 @@ pub use lakebed_proto::settings::ALLOWED_WORKERS;
 /// A Postgres setting: the libraries whose idle workers do not keep an endpoint awake.
 pub const SUSPENDABLE_WORKERS: &str = "lakebed.suspendable_workers";
 /// Libraries whose workers neither act on other systems nor miss anything during a suspension.
-pub const HARMLESS: &[&str] = &["pg_prewarm", "pg_wait_sampling"];
+pub const HARMLESS: &[&str] = &["pg_prewarm", "pg_stash_advice", "pg_wait_sampling"];
 
 /// The names in the value of either setting.
 pub fn libraries(list: &str) -> impl Iterator<Item = &str> {

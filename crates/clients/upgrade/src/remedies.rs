@@ -9,7 +9,7 @@ const TAIL_BYTES: u64 = 64 << 10;
 const MAX_LINES: usize = 20;
 
 /// Text in a failure, and what to do. `pg_upgrade` itself explains unsupported types and functions.
-const REMEDIES: [(&str, &str); 5] = [
+const REMEDIES: [(&str, &str); 6] = [
     (
         "could not access file",
         "install the extension for the new version on every agent's host, or drop it and remove it from the preloaded libraries",
@@ -21,6 +21,10 @@ const REMEDIES: [(&str, &str); 5] = [
     (
         "unrecognized configuration parameter",
         "RESET that setting in the role, database or function that has it; see `\\drds` in psql, and pg_proc.proconfig",
+    ),
+    (
+        "non-standard string literals",
+        "RESET standard_conforming_strings in the role, database or function that has it; see `\\drds` in psql, and pg_proc.proconfig",
     ),
     ("out of shared memory", "raise max_locks_per_transaction"),
     (

@@ -119,7 +119,7 @@ mod tests {
         };
         assert_eq!(says("postgres (PostgreSQL) 16.14").unwrap(), PgVersion::V16);
         assert!(matches!(says("hello"), Err(ProgramsError::Odd { .. })));
-        let new = says("postgres (PostgreSQL) 19.1").unwrap_err();
+        let new = says("postgres (PostgreSQL) 20.1").unwrap_err();
         assert!(matches!(new, ProgramsError::Unsupported { .. }), "{new}");
     }
 }

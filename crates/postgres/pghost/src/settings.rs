@@ -53,7 +53,10 @@ pub(crate) fn ask<'a>(
     let output = command.output().ok()?;
     let text = String::from_utf8_lossy(&output.stderr);
     let (_, message) = text.lines().find_map(|line| line.split_once("FATAL:"))?;
-    // The second is how Postgres 19 refuses `standard_conforming_strings = off`.
-    let is_refusal = message.contains("parameter") || message.contains("string literals");
-    is_refusal.then(|| message.trim().to_owned())
+    let message = message.trim();
+    // Postgres 19 refuses this setting without naming it.
+    if message.contains("string literals") {
+        return Some(format!("{message} (standard_conforming_strings)"));
+    }
+    message.contains("parameter").then(|| message.to_owned())
 }

@@ -50,7 +50,7 @@ mod tests {
     #[test]
     fn only_running_workers_that_are_not_exempt_block() {
         let workers = Workers {
-            report: "running\tpg_prewarm\ta\nrunning\tpg_cron\tb\nrunning\tfeed\tc\nrunning\tfeeder\td\nisolated\tmail\te\n".to_owned(),
+            report: "running\tpg_prewarm\ta\nrunning\tpg_stash_advice\ta\nrunning\tpg_cron\tb\nrunning\tfeed\tc\nrunning\tfeeder\td\nisolated\tmail\te\n".to_owned(),
             suspendable: "other, feeder".to_owned(),
         };
         assert_eq!(
