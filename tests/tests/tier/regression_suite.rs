@@ -159,13 +159,17 @@ fn outputs(kind: &str, server: &Installation, port: u16) -> BTreeMap<String, Str
         "regress" => ("pg_regress", "parallel_schedule"),
         _ => ("pg_isolation_regress", "isolation_schedule"),
     };
+    // Stock Postgres 19 plans `join_hash` with nested loops that start parallel workers thousands of times.
+    let tests = groups(&suites.join(kind).join(schedule)).join("\n") + "\n";
+    let schedule = output.path().join("schedule");
+    fs::write(&schedule, tests.replace(" join_hash", "")).expect("a schedule");
     let mut command = as_postgres(&suites.join(kind).join(program));
     command.current_dir(suites.join(kind)).args([
         "--host=127.0.0.1".to_owned(),
         "--user=postgres".to_owned(),
         "--dlpath=../regress".to_owned(),
         format!("--port={port}"),
-        format!("--schedule={schedule}"),
+        format!("--schedule={}", schedule.display()),
         format!("--bindir={}", server.bin_dir.display()),
         format!("--outputdir={}", output.path().display()),
     ]);
