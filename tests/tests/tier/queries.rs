@@ -112,9 +112,11 @@ fn results_are_text_and_say_what_was_left_out_or_undone() {
     }
 
     let string = api.get("/v1/endpoints/acme-main/connection-string?database=template1");
-    let mut config: Config = string["connection"].as_str().unwrap().parse().unwrap();
-    let mut client = config.password(PASSWORD).connect(NoTls).unwrap();
-    assert_eq!(value(&mut client, "select current_database()"), "template1");
+    for form in ["connection", "portable_connection"] {
+        let mut config: Config = string[form].as_str().unwrap().parse().unwrap();
+        let mut client = config.password(PASSWORD).connect(NoTls).unwrap();
+        assert_eq!(value(&mut client, "select current_database()"), "template1");
+    }
     api.expect(
         409,
         "GET /v1/endpoints/acme-main/connection-string?pooled=true",

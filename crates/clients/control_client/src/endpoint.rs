@@ -97,6 +97,19 @@ impl Login<'_> {
 
 /// A URL for psql and drivers. None if no gateway is known, or a pooler is asked for and there is none.
 pub fn connection_string(endpoint: &v1::EndpointInfo, login: Login<'_>) -> Option<String> {
+    // Without `&`, the string can be pasted into a shell. libpq prefers TLS by itself.
+    url(endpoint, login, "?options=-c%20lakebed.endpoint%3D")
+}
+
+/// As [`connection_string`], but without `options`. It has a `%` only if a part of `login` needs one.
+pub fn portable_connection_string(endpoint: &v1::EndpointInfo, login: Login<'_>) -> Option<String> {
+    // Not ROLE@ENDPOINT: libpq ends the user at the first `@`, and a gateway's default endpoint would override it.
+    // The gateway removes the suffix before it truncates the database's name.
+    url(endpoint, login, "@")
+}
+
+/// `separator` stands between the database and the endpoint, unless the host name selects that.
+fn url(endpoint: &v1::EndpointInfo, login: Login<'_>, separator: &str) -> Option<String> {
     let gateway = endpoint.gateway.as_ref()?;
     if login.pooled && endpoint.options.as_ref()?.pool_size == 0 {
         return None;
@@ -122,14 +135,13 @@ pub fn connection_string(endpoint: &v1::EndpointInfo, login: Login<'_>) -> Optio
             gateway.domain
         ));
     }
-    // Without `&`, the string can be pasted into a shell. libpq prefers TLS by itself.
     Some(format!(
-        "postgresql://{user}@{}/{database}?options=-c%20lakebed.endpoint%3D{name}",
+        "postgresql://{user}@{}/{database}{separator}{name}",
         gateway.public_address
     ))
 }
 
-/// A new password with 128 random bits.
+/// A new password with 128 random bits, which needs no escaping in a URL.
 ///
 /// # Errors
 /// The operating system gave no random numbers.
@@ -184,6 +196,8 @@ mod tests {
         };
         let expected = "postgresql://a%40b:p%2F%3A@[::1]:5432/x%3Fy?options=-c%20lakebed.endpoint%3Ddev";
         assert_eq!(connection_string(&endpoint, login).unwrap(), expected);
+        let expected = "postgresql://a%40b:p%2F%3A@[::1]:5432/x%3Fy@dev";
+        assert_eq!(portable_connection_string(&endpoint, login).unwrap(), expected);
         let pooled = Login {
             pooled: true,
             password: None,
@@ -196,5 +210,6 @@ mod tests {
         ) = (true, 1);
         let expected = "postgresql://a%40b@dev-pooler.db.example.com:5432/x%3Fy?sslmode=require";
         assert_eq!(connection_string(&endpoint, pooled).unwrap(), expected);
+        assert_eq!(portable_connection_string(&endpoint, pooled).unwrap(), expected);
     }
 }

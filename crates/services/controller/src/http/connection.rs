@@ -2,7 +2,7 @@
 
 use axum::Json;
 use axum::extract::{Path, Query, State};
-use lakebed_control_client::endpoint::{Login, connection_string};
+use lakebed_control_client::endpoint::{Login, connection_string, portable_connection_string};
 use lakebed_control_client::policies::{Policies, no_readers};
 use reqwest::Url;
 use serde::{Deserialize, Serialize};
@@ -35,6 +35,8 @@ struct LoginSelection {
 #[derive(Serialize, ToSchema)]
 struct ConnectionString {
     connection: String,
+    /// The same without `options`. It has a `%` only if a name needs one.
+    portable_connection: String,
     host: String,
     port: u16,
     role: String,
@@ -72,12 +74,14 @@ async fn get_connection_string(
         pooled: wanted.pooled.unwrap_or_default(),
         password: None,
     };
-    let connection = connection_string(&endpoint, login).ok_or_else(|| {
+    let strings = connection_string(&endpoint, login).zip(portable_connection_string(&endpoint, login));
+    let (connection, portable_connection) = strings.ok_or_else(|| {
         Status::failed_precondition(format!("endpoint {name} has no pool; give it a `pool_size`"))
     })?;
     let url = Url::parse(&connection).map_err(internal)?;
     Ok(Json(ConnectionString {
         connection,
+        portable_connection,
         host: url
             .host_str()
             .unwrap_or_default()

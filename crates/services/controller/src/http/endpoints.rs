@@ -4,7 +4,8 @@ use axum::Json;
 use axum::extract::{Path, Query, State};
 use axum::http::{HeaderMap, StatusCode};
 use lakebed_control_client::endpoint::{
-    Login, connection_string, control, hand_over_once, random_password, set_password,
+    Login, connection_string, control, hand_over_once, portable_connection_string, random_password,
+    set_password,
 };
 use lakebed_control_client::policies::{self, Policies};
 use lakebed_placement::endpoint::EndpointName;
@@ -53,6 +54,11 @@ pub struct Endpoint {
     /// Spreads sessions over the readers of a primary; null without any.
     read_only_connection: Option<String>,
     pooled_read_only_connection: Option<String>,
+    /// `connection` without `options`, and likewise the next three. They have a `%` only if the role's name needs one.
+    portable_connection: Option<String>,
+    portable_pooled_connection: Option<String>,
+    portable_read_only_connection: Option<String>,
+    portable_pooled_read_only_connection: Option<String>,
     /// The primary, if this replica is one of its readers.
     reader_of: Option<String>,
     #[serde(flatten)]
@@ -138,6 +144,18 @@ impl Endpoint {
         self.options.idle_timeout()
     }
 
+    /// With the portable form in every field that has a connection string.
+    #[must_use]
+    pub fn into_portable(self) -> Endpoint {
+        Endpoint {
+            connection: self.portable_connection.clone(),
+            pooled_connection: self.portable_pooled_connection.clone(),
+            read_only_connection: self.portable_read_only_connection.clone(),
+            pooled_read_only_connection: self.portable_pooled_read_only_connection.clone(),
+            ..self
+        }
+    }
+
     /// An endpoint with its policy.
     pub fn new(info: v1::EndpointInfo, policies: &Policies) -> Endpoint {
         let known = policies.of(&info).cloned().unwrap_or_default();
@@ -147,21 +165,22 @@ impl Endpoint {
             |lsn: u64| (lsn != 0).then(|| Lsn(lsn).to_string()),
             Login::admin(&info),
         );
-        let read_only = |pooled| connection_string(&policies.read_only(&info)?, Login { pooled, ..admin });
+        let readers = policies.read_only(&info);
+        let (own, readers) = (Some(&info), readers.as_ref());
+        let standard = |of: Option<_>, pooled| connection_string(of?, Login { pooled, ..admin });
+        let portable = |of: Option<_>, pooled| portable_connection_string(of?, Login { pooled, ..admin });
         Endpoint {
-            read_only_connection: read_only(false),
-            pooled_read_only_connection: read_only(true),
+            connection: standard(own, false),
+            pooled_connection: standard(own, true),
+            read_only_connection: standard(readers, false),
+            pooled_read_only_connection: standard(readers, true),
+            portable_connection: portable(own, false),
+            portable_pooled_connection: portable(own, true),
+            portable_read_only_connection: portable(readers, false),
+            portable_pooled_read_only_connection: portable(readers, true),
             reader_of: values::text(known.reader_of),
             standby_status: known.standby.map(Standby::new),
             policy: PolicyView::new(known.policy.unwrap_or_default(), &options),
-            connection: connection_string(&info, admin),
-            pooled_connection: connection_string(
-                &info,
-                Login {
-                    pooled: true,
-                    ..admin
-                },
-            ),
             mode: values::word(info.mode().as_str_name()),
             lsn: lsn(info.lsn),
             name: info.name,
@@ -447,6 +466,8 @@ struct Password {
     /// Only if it was generated. It is not stored, and cannot be shown again.
     password: Option<String>,
     connection: Option<String>,
+    /// The same without `options`. It has a `%` only if a name needs one.
+    portable_connection: Option<String>,
 }
 
 /// Give a role a password.
@@ -479,18 +500,16 @@ async fn set_role_password(
     client
         .control_endpoint(set_password(&endpoint.name, &role, &password))
         .await?;
-    let connection = connection_string(
-        &endpoint,
-        Login {
-            role: &role,
-            password: generated.as_deref(),
-            ..admin
-        },
-    );
+    let login = Login {
+        role: &role,
+        password: generated.as_deref(),
+        ..admin
+    };
     Ok(Json(Password {
+        connection: connection_string(&endpoint, login),
+        portable_connection: portable_connection_string(&endpoint, login),
         role,
         password: generated,
-        connection,
     }))
 }
 
@@ -501,6 +520,8 @@ struct BranchLogin {
     /// The same until the branch is reset.
     password: String,
     connection: Option<String>,
+    /// The same without `options`. It has a `%` only if a name needs one.
+    portable_connection: Option<String>,
 }
 
 /// Get the login on a branch that a branch token has created.
@@ -517,17 +538,15 @@ async fn get_branch_login(State(api): State<Api>, Path(path): Path<EndpointPath>
         .get_branch_login(request)
         .await?
         .into_inner();
-    let connection = connection_string(
-        &endpoint,
-        Login {
-            role: &role,
-            password: Some(&password),
-            ..Login::admin(&endpoint)
-        },
-    );
+    let login = Login {
+        role: &role,
+        password: Some(&password),
+        ..Login::admin(&endpoint)
+    };
     Ok(Json(BranchLogin {
+        connection: connection_string(&endpoint, login),
+        portable_connection: portable_connection_string(&endpoint, login),
         role,
         password,
-        connection,
     }))
 }
