@@ -35,6 +35,7 @@ mod draw;
 mod exit_code;
 mod names;
 mod output;
+mod portable;
 mod progress;
 mod recover;
 #[cfg(test)]

@@ -75,6 +75,9 @@ pub struct Cli {
     /// Print results as JSON in the older shapes, one object a line.
     #[arg(long, global = true, display_order = 901)]
     pub json: bool,
+    /// Print connection strings without `options` and `%`, which some drivers and migration tools refuse.
+    #[arg(long, global = true, display_order = 902)]
+    pub portable: bool,
     #[command(subcommand)]
     pub command: Command,
 }
@@ -146,7 +149,7 @@ pub enum Command {
     ///
     /// The string stays the same after a reset or a restore. It has no password; `lakebed endpoint password` sets one.
     #[command(after_help = examples(&[
-        "connection-string dev",
+        "connection-string dev --portable",
         "connection-string acme/main --role app --database shop --pooled",
     ]))]
     ConnectionString(SessionArgs),

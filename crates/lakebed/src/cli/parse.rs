@@ -48,6 +48,7 @@ pub fn parse() -> Cli {
     };
     let (cli, warnings) = try_parse(&arguments, enter_context).unwrap_or_else(|error| exit(error));
     output::select(cli.output);
+    crate::portable::select(cli.portable);
     for warning in warnings {
         eprintln!("warning: {warning}");
     }
@@ -133,7 +134,8 @@ fn try_parse(
     let (mut path, mut leaf) = (Vec::<&str>::new(), &matches);
     while let Some((name, inner)) = leaf.subcommand() {
         // clap's `args_conflicts_with_subcommands` would refuse the global `--json` as well.
-        if !path.is_empty() && Given::of(leaf).0.iter().any(|id| id != "json" && id != "output") {
+        let is_global = |id: &String| matches!(id.as_str(), "json" | "output" | "portable");
+        if !path.is_empty() && !Given::of(leaf).0.iter().all(is_global) {
             let message = format!(
                 "options of `lakebed {} {name}` must come after `{name}`\n",
                 path.join(" ")

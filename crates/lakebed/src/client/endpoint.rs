@@ -20,8 +20,8 @@ use tonic::Code;
 use super::own_branch::User;
 use super::{controller, point, reply, table, tier_of, told};
 use crate::cli::{ClientArgs, EndpointCommand, EndpointTarget};
-use crate::output;
 use crate::progress::Progress;
+use crate::{output, portable};
 
 pub(super) const NO_GATEWAY: &str =
     "no gateway is running, so there is no connection string; start one with `lakebed gateway`";
@@ -240,7 +240,8 @@ pub(super) async fn primary(client: &ClientArgs, branch: &str) -> anyhow::Result
     Ok(with_gateway(primary, client))
 }
 
-/// The connection string of the primary endpoint of `BRANCH` or `TENANT/BRANCH`.
+/// The connection string of the primary endpoint of `BRANCH` or `TENANT/BRANCH`. It ignores `--portable`, so a caller
+/// may replace its database.
 pub async fn connection_string(
     client: &ClientArgs,
     branch: &str,
@@ -273,7 +274,7 @@ pub async fn connection_of(
         );
         return None;
     }
-    endpoints::connection_string(&endpoint, Login::admin(&endpoint))
+    portable::connection_string(&endpoint, Login::admin(&endpoint))
 }
 
 async fn set_password(
@@ -297,7 +298,7 @@ async fn set_password(
         .map_err(told)?;
     // One that the user chose is not echoed.
     let shown = (!from_stdin).then_some(password.as_str());
-    let connection = endpoints::connection_string(
+    let connection = portable::connection_string(
         &endpoint,
         Login {
             role,
@@ -327,7 +328,7 @@ async fn list(args: &crate::cli::ListArgs, as_json: bool) -> anyhow::Result<()> 
         .into_iter()
         .map(|endpoint| with_gateway(endpoint, &args.client));
     if as_json {
-        output::list(all.map(|endpoint| Endpoint::new(endpoint, &policies)));
+        output::list(all.map(|endpoint| portable::view(endpoint, &policies)));
         return Ok(());
     }
     let mut out = table(&[
@@ -382,7 +383,7 @@ pub(super) async fn policies_of(
 
 async fn view(client: &ClientArgs, endpoint: &v1::EndpointInfo) -> anyhow::Result<Endpoint> {
     let policies = policies_of(client, std::slice::from_ref(endpoint)).await?;
-    Ok(Endpoint::new(endpoint.clone(), &policies))
+    Ok(portable::view(endpoint.clone(), &policies))
 }
 
 fn show(endpoint: &v1::EndpointInfo, view: &Endpoint, as_json: bool) {

@@ -337,7 +337,8 @@ async fn connections(args: &ClientArgs, follower: &v1::FollowerInfo) -> Option<[
         standby.role = &hosts.targets()[0].user;
     }
     Some([
-        connection_string(endpoint, Login::admin(endpoint))?,
+        crate::portable::connection_string(endpoint, Login::admin(endpoint))?,
+        // Never portable: a standby replaces the database name.
         connection_string(endpoint, standby)?,
     ])
 }

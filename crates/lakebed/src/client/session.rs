@@ -5,7 +5,7 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 use anyhow::{Context, anyhow, ensure};
-use lakebed_control_client::endpoint::{Login, connection_string};
+use lakebed_control_client::endpoint::Login;
 use lakebed_control_client::policies::no_readers;
 use lakebed_pghost::installed;
 use lakebed_placement::endpoint::POOLER_SUFFIX;
@@ -18,6 +18,7 @@ use super::own_branch::User;
 use super::{controller, past, told};
 use crate::cli::{ClientArgs, PsqlArgs, SessionArgs};
 use crate::output::{failure, invalid};
+use crate::portable::connection_string;
 
 /// The selected endpoint, under the name of its readers or its pool if those are selected.
 async fn find(args: &SessionArgs) -> anyhow::Result<(v1::EndpointInfo, User)> {
@@ -86,8 +87,14 @@ pub async fn print(args: SessionArgs, as_json: bool) -> anyhow::Result<()> {
 /// Prints only the string of a new branch. Without one it fails, because psql reads an empty string as its default server.
 pub async fn print_for_new(client: &ClientArgs, branch: &v1::BranchInfo) -> anyhow::Result<()> {
     let name = format!("{}/{}", branch.tenant_name, branch.name);
-    let connection = endpoint::connection_string(client, &name, None).await;
+    let connection = async {
+        let endpoint = endpoint::primary(client, &name).await?;
+        let user = User::of(client, &endpoint, None).await?;
+        connection_string(&endpoint, user.login(&endpoint))
+            .ok_or_else(|| failure(Code::Unavailable, NO_GATEWAY))
+    };
     let connection = connection
+        .await
         .with_context(|| format!("branch {name} is created, but its connection string is unknown"))?;
     println!("{connection}");
     Ok(())

@@ -3,7 +3,7 @@
 use indicatif::HumanBytes;
 use lakebed_agent::layout;
 use lakebed_control_client::controller::Client;
-use lakebed_control_client::endpoint::{Login, connection_string};
+use lakebed_control_client::endpoint::Login;
 use lakebed_control_client::{listing, operations};
 use lakebed_controller::http::shapes;
 use lakebed_proto::reason::LabelledStatus;
@@ -223,7 +223,8 @@ fn endpoint_table(endpoints: &[v1::EndpointInfo]) -> comfy_table::Table {
                 .as_str_name()
                 .trim_start_matches("ENDPOINT_STATE_")
                 .to_lowercase(),
-            connection_string(endpoint, Login::admin(endpoint)).unwrap_or_else(|| "-".to_owned()),
+            crate::portable::connection_string(endpoint, Login::admin(endpoint))
+                .unwrap_or_else(|| "-".to_owned()),
         ]);
     }
     out

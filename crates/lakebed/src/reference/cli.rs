@@ -28,7 +28,8 @@ fn section(command: &mut Command, level: &str) -> String {
     text.extend(command.get_after_help().map(|examples| format!("\n{examples}\n")));
     text += "```\n";
     let listed = |arg: &&Arg| {
-        !arg.is_hide_set() && !["help", "version", "json", "output"].contains(&arg.get_id().as_str())
+        !arg.is_hide_set()
+            && !["help", "version", "json", "output", "portable"].contains(&arg.get_id().as_str())
     };
     let rows: String = command.get_arguments().filter(listed).map(argument).collect();
     if !rows.is_empty() {

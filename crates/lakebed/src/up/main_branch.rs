@@ -90,7 +90,8 @@ pub async fn start_endpoint(
         public_address: gateway.to_string(),
         ..Default::default()
     });
-    endpoint::connection_string(&info, Login::admin(&info)).context("the endpoint has no connection string")
+    crate::portable::connection_string(&info, Login::admin(&info))
+        .context("the endpoint has no connection string")
 }
 
 /// Starts a compute that stays on `port`, and returns its connection string.

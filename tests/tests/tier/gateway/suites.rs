@@ -74,3 +74,21 @@ fn frameworks_connect_migrate_and_test_beside_a_pooled_client() {
         assert_eq!(other.query("show app.tenant"), "T (other) C Z");
     }
 }
+
+#[test]
+#[ignore = "installs Alembic, Sqitch and dbmate: run ./test --full"]
+fn migration_tools_take_the_portable_string() {
+    let cluster = hosted(&Installation::default_15());
+    cluster.run(&["branch", "create", "acme/dev"]);
+    let printed = cluster.json(&["endpoint", "password", "acme-dev", "--portable"]);
+    let url = printed[0]["connection"].as_str().unwrap();
+    python("portable.py", url, port(&cluster));
+    let tables =
+        "select string_agg(tablename, ' ' order by tablename) from pg_tables where schemaname = 'public'";
+    assert_eq!(
+        crate::up::sql(url, tables),
+        "alembic_version by_asyncpg by_dbmate by_sqitch django_content_type django_migrations schema_migrations"
+    );
+    // A tool that lost the suffix would have reached the default endpoint.
+    assert_eq!(cluster.sql(DIRECT, tables), "");
+}

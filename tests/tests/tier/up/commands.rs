@@ -119,6 +119,51 @@ fn connection_strings(user: &User) {
         pooled["pooled_connection"],
         user.run("lakebed connection-string acme/dev --pooled")
     );
+    portable_strings(user, &dev);
+}
+
+fn portable_strings(user: &User, dev: &str) {
+    let portable = format!("{}@acme-dev", dev.split_once('?').unwrap().0);
+    assert_eq!(sql(&portable, "select to_regclass('later') is null"), "t");
+    assert_eq!(
+        user.json("endpoint show acme/dev")["portable_connection"],
+        portable
+    );
+    for command in [
+        "--portable connection-string acme/dev",
+        "branch --portable show acme/dev",
+        "endpoint show acme/dev --portable",
+        "endpoint list --tenant acme --json --portable",
+        "endpoint password acme/dev --portable",
+        "tenant create acme --shards 1 --portable",
+        "branch create acme/brief --quiet --portable",
+        "status --portable",
+    ] {
+        let printed = user.run(&format!("lakebed {command} 2>&1"));
+        let strings: Vec<_> = printed
+            .split([' ', '"', '\n'])
+            .filter(|it| it.starts_with("postgresql:"))
+            .collect();
+        assert!(
+            !strings.is_empty() && !strings.concat().contains(['%', '?']),
+            "{command}: {printed}"
+        );
+    }
+    user.run("lakebed branch delete acme/brief --yes");
+    // With its suffix, the database's name is longer than Postgres allows.
+    let long = "x".repeat(60) + "@/y";
+    sql(dev, &format!("create database \"{long}\""));
+    let escaped = user.run(&format!(
+        "lakebed connection-string acme/dev --portable --role a@b --database {long} 2>messages"
+    ));
+    assert!(
+        user.run("cat messages")
+            .contains("warning: the connection string has a %")
+    );
+    assert_eq!(
+        sql(&escaped, "select user, current_database()"),
+        format!("a@b|{long}")
+    );
 }
 
 fn names(user: &User) {
