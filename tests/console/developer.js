@@ -169,6 +169,8 @@ async function connectsAsANewRole(page, main) {
       driver,
     );
   }
+  await button(dialog, "Connection string").click();
+  assert.match(await dialog.locator(".copyable code").innerText(), /^[^?]*@main$/);
   await dialog.getByLabel("Connection pooling").check();
   await button(dialog, "Add a pool of 20 connections").click();
   await dialog.getByText("-pooler").waitFor();

@@ -55,6 +55,7 @@ async function createsABranch(page, main) {
   await button(selected(page), "Copy connection string").click();
   await page.getByText("Copied the connection string").waitFor();
   const dev = await page.evaluate(() => navigator.clipboard.readText());
+  assert.match(dev, /\/postgres@acme-dev$/);
   assert.equal(sql(dev, "delete from orders where id > 10", "select count(*) from orders"), "10");
   assert.equal(sql(main, "select count(*) from orders"), "1000");
   return dev;

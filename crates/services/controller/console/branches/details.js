@@ -103,5 +103,7 @@ function connection(branch, endpoint) {
   if (!branch.endpoint) return muted("It has no primary endpoint.");
   if (endpoint === undefined) return skeleton();
   if (typeof endpoint === "string") return muted(prose(endpoint));
-  return endpoint.connection ? copyable(endpoint.connection, "connection string") : muted("No gateway is running.");
+  return endpoint.portable_connection
+    ? copyable(endpoint.portable_connection, "connection string")
+    : muted("No gateway is running.");
 }

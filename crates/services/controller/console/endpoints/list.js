@@ -97,8 +97,8 @@ function item(endpoint, mayManage) {
     reasons.length > 0 && h("div", { class: "awake" }, h("h3", {}, "Awake because"), h("ul", {}, reasons)),
     endpoint.message && notice("bad", report(endpoint.message)),
     endpoint.notices.map((text) => notice("info", prose(text))),
-    endpoint.connection && copyable(endpoint.connection, "connection string"),
-    endpoint.pooled_connection && copyable(endpoint.pooled_connection, "pooled connection string"),
+    endpoint.portable_connection && copyable(endpoint.portable_connection, "connection string"),
+    endpoint.portable_pooled_connection && copyable(endpoint.portable_pooled_connection, "pooled connection string"),
   );
 }
 
@@ -137,10 +137,10 @@ export function setPassword(endpoint, proposed = endpoint.admin_role) {
   const submit = async () => {
     const role = name.value;
     /** @type {Api.Password} */
-    const { password, connection } = await change("POST", path`/endpoints/${endpoint.name}/password`, {
+    const { password, portable_connection } = await change("POST", path`/endpoints/${endpoint.name}/password`, {
       body: { role },
     });
-    showSecrets(`New password of ${role}`, { password, "connection string": connection });
+    showSecrets(`New password of ${role}`, { password, "connection string": portable_connection });
   };
   openForm(
     { title: "Set a password", verb: "Generate password", isDangerous: true, submit },

@@ -1,7 +1,7 @@
 // Connection strings, and the code that uses them in each driver. It uses no DOM.
 
 /** @typedef {{ role: string, database: string }} Login */
-/** @typedef {Login & { uri: string, host: string, port: string, search: string, parameters: [string, string][] }} Target */
+/** @typedef {Login & { uri: string, portable: string, host: string, port: string, search: string, parameters: [string, string][] }} Target */
 
 /**
  * Leaves only unreserved characters, so the result also needs no escape inside any language's quotes.
@@ -28,7 +28,8 @@ export function targetOf(connection, login) {
   const [, host, port, search = ""] = /^postgresql:\/\/[^@]*@([^/]+):(\d+)\/[^?]*(\?.*)?$/.exec(connection) ?? [];
   if (!host || !port) throw new Error(`The connection string ${connection} has no host and port.`);
   const uri = `postgresql://${encode(login.role)}@${host}:${port}/${encode(login.database)}${search}`;
-  return { ...login, uri, host, port, search, parameters: [...new URLSearchParams(search)] };
+  const portable = uri.replace("?options=-c%20lakebed.endpoint%3D", "@");
+  return { ...login, uri, portable, host, port, search, parameters: [...new URLSearchParams(search)] };
 }
 
 /** @param {string} host */
@@ -39,9 +40,10 @@ const dictionary = (entries) => `{${entries.map((entry) => entry.map(quoted).joi
 
 /** @type {Record<string, (target: Target) => string>} Each takes the password from PGPASSWORD. */
 export const SNIPPETS = {
-  "Connection string": ({ uri }) => uri,
+  "Connection string": ({ portable }) => portable,
+  // psql's \c and Django's test runner replace the database name, so they need `options`.
   psql: ({ uri }) => `psql ${shellWord(uri)}`,
-  ".env": ({ uri }) => `DATABASE_URL=${shellWord(uri)}`,
+  ".env": ({ portable }) => `DATABASE_URL=${shellWord(portable)}`,
   // Not the URI: node-postgres does not decode reserved characters in its database name.
   "Node.js": ({ host, port, role, database, parameters }) => {
     const { options, sslmode } = Object.fromEntries(parameters);
@@ -58,7 +60,7 @@ export const SNIPPETS = {
     );
     return `import pg from "pg";\n\nconst pool = new pg.Pool({\n${lines.join("")}});`;
   },
-  Python: ({ uri }) => `import psycopg\n\nconnection = psycopg.connect(${quoted(uri)})`,
+  Python: ({ portable }) => `import psycopg\n\nconnection = psycopg.connect(${quoted(portable)})`,
   Django: ({ host, port, role, database, parameters }) => `DATABASES = {
     "default": {
         "ENGINE": "django.db.backends.postgresql",

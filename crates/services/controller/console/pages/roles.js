@@ -140,8 +140,8 @@ function createRole(session) {
     const setting = change("POST", `${primaryRoute(session)}/password`, { body: { role: name } }).catch((error) => {
       throw new Error(`The role was created, but setting its password failed: ${messageOf(error)}`);
     });
-    const { password, connection } = /** @type {Api.Password} */ (await setting);
-    showSecrets(`Password of ${name}`, { password, "connection string": connection });
+    const { password, portable_connection } = /** @type {Api.Password} */ (await setting);
+    showSecrets(`Password of ${name}`, { password, "connection string": portable_connection });
   };
   openForm(
     { title: "New role", verb: "Create role", submit },
