@@ -117,7 +117,9 @@ fn multixacts_survive_an_upgrade_to_19() {
           begin update m set v = v + 1 where id = i; exception when division_by_zero then null; end;
         end loop; end $$";
     sql(&main, update);
-    local.upgrade("main --switch", &Installation::upgrading_19(), true);
+    sql(&main, "create extension btree_gist");
+    let (_, messages) = local.upgrade("main --switch", &Installation::upgrading_19(), true);
+    assert!(!messages.contains("opcdefault"), "{messages}");
     let rows = "select count(*), sum(v), current_setting('max_locks_per_transaction') from m";
     assert_eq!(
         (version(&main), sql(&main, rows)),

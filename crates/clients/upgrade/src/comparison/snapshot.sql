@@ -69,6 +69,8 @@ begin
           then format('case when %I <> ''{}'' then nullif(array(select translate(item, '' "'', '''')
             from unnest(%1$I) item where item not like ''pg_attver=%%'' order by 1), ''{}'') end', attname)
         when attname = 'connoinherit' then 'connoinherit and contype = ''c'''
+        -- Version 19 takes the default away from these classes of btree_gist.
+        when attname = 'opcdefault' then 'opcdefault and opcname not in (''gist_inet_ops'', ''gist_cidr_ops'')'
         when attname in ('attstattarget', 'stxstattarget') then format('nullif(%I, -1)', attname)
         else quote_ident(attname) end as value) v
     where attrelid = catalog.oid and attnum > 0;
