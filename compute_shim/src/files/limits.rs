@@ -97,7 +97,7 @@ impl Demand {
         let verb = growth::command().split(|byte| *byte == b' ').next()?;
         let frees_space = matches!(
             verb,
-            b"DELETE" | b"DROP" | b"TRUNCATE" | b"VACUUM" | b"REPACK" | b"ANALYZE"
+            b"DELETE" | b"DROP" | b"TRUNCATE" | b"VACUUM" | b"CLUSTER" | b"REPACK" | b"ANALYZE"
         );
         let mut demand = Demand {
             bytes: end.checked_sub(size as u64).filter(|bytes| *bytes > 0)?,

@@ -136,6 +136,7 @@ fn limit_database_size(cluster: &Hosted) {
         figure("/limits/database_size/allowed_bytes") == Some(16 * MIB)
     });
     for statement in [
+        "cluster parent using parent_pkey",
         "with gone as (delete from parent returning n) select count(*) from gone",
         "do 'begin truncate emptied; drop table child; end'",
     ] {
