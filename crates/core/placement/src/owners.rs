@@ -18,7 +18,7 @@ pub const TOO_MANY_BRANCHES: Rejection = Rejection::Invalid(
 );
 /// Refuses a further compute of an owner.
 pub const TOO_MANY_COMPUTES: Rejection = Rejection::Invalid(
-    "the branches of this token have reached their limit on running computes; delete one, or wait until one is suspended",
+    "the branches of this token have reached their limit on running computes, and those are in use; wait for a job to end, or have an admin create the token again with a higher --computes",
 );
 
 /// A tenant with this many owners forgets the unused ones.
@@ -170,6 +170,32 @@ impl Owners {
             })
         };
         permits.contains_key(name) || self.rows(tenant).all(admits)
+    }
+
+    /// The running endpoints of the same owner whose suspension would bring a start nearer to admission.
+    pub fn rivals<'a>(
+        &'a self,
+        state: &'a State,
+        (tenant, timeline): (TenantId, TimelineId),
+        permits: &BTreeMap<EndpointName, Permit>,
+    ) -> Vec<&'a EndpointName> {
+        let row = self
+            .rows(tenant)
+            .find(|(_, row)| row.timelines.contains(&timeline));
+        let Some(((_, row), own)) = row.zip(state.timeline(tenant, timeline)) else {
+            return Vec::new();
+        };
+        let is_ordinary = |it: &Timeline| !is_copy(it.created_unix_micros, it.expires_unix_micros);
+        let has_permit = |name: &&EndpointName| permits.contains_key(*name);
+        let running = row
+            .branches(state, tenant)
+            .filter(|it| it.endpoints.keys().any(|name| has_permit(&name)));
+        let ordinary = running.clone().filter(|it| is_ordinary(it));
+        let needs_ordinary = is_ordinary(own) && !has_room(row.terms.computes, ordinary, false);
+        running
+            .filter(|it| !std::ptr::eq(*it, own) && (!needs_ordinary || is_ordinary(it)))
+            .flat_map(|it| it.endpoints.keys().filter(has_permit))
+            .collect()
     }
 
     /// Refuses terms under which a token would get more of its predecessor's branches than that had.

@@ -143,6 +143,42 @@ pub fn doubts(
     permits.keys().chain(uncounted).filter_map(doubt).collect()
 }
 
+/// The computes that may give way to a start on a token's branch, by the address of their agent. The agent with the oldest
+/// start comes first. Only an agent can tell whether a compute has sessions.
+pub fn rivals(core: &Leader, state: &State, tables: &Tables, starting: &str) -> Vec<(String, Vec<String>)> {
+    let Ok(own) = core.index.find(state, starting) else {
+        return Vec::new();
+    };
+    let Some(permits) = tables.limits().permits_of(own.tenant.0) else {
+        return Vec::new();
+    };
+    let mut names = tables
+        .owners()
+        .rivals(state, (own.tenant.0, own.timeline.0), permits);
+    names.sort_by_key(|name| permits.get(*name).map(|it| it.revision));
+    let address = |name: &EndpointName| {
+        let found = core.index.find(state, name.as_str()).ok()?;
+        // Its permit would stay.
+        let is_held = tables
+            .operations()
+            .running()
+            .any(|it| it.concerns(found.timeline.0));
+        core.agents
+            .address(found.endpoint.agent.as_ref().filter(|_| !is_held)?)
+    };
+    let mut by_agent = Vec::<(String, Vec<String>)>::new();
+    for (agent, name) in names
+        .into_iter()
+        .filter_map(|name| Some((address(name)?, name.to_string())))
+    {
+        match by_agent.iter_mut().find(|(known, _)| known == agent) {
+            Some((_, names)) => names.push(name),
+            None => by_agent.push((agent.to_owned(), vec![name])),
+        }
+    }
+    by_agent
+}
+
 /// Takes the reports of all agents. The database size of an endpoint that has stopped is kept while its tenant has that limit.
 pub fn record(
     Leader { sizes, index, .. }: &mut Leader,

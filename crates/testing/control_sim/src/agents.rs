@@ -106,6 +106,8 @@ pub struct Agents {
     pub checks_find_defects: bool,
     /// The agents whose processors are saturated.
     pub busy: BTreeSet<NodeId>,
+    /// The endpoints that have sessions.
+    pub in_use: BTreeSet<String>,
     /// They are of a release that does not remove a token's passwords.
     pub are_outdated: bool,
     /// The size of every compute's cache, and when the warmers are done.

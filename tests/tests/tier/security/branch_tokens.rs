@@ -117,7 +117,16 @@ fn a_branch_token_opens_only_its_own_branches() {
         ci.run(&cluster, "branch create three"),
         "token has reached its limit",
     );
+    // Even an idle session keeps its compute, which gives way once the session has ended.
+    let mut session = Client::connect(&first, NoTls).unwrap();
     assert_fails(url(&cluster, &ci, "two"), "limit on running computes");
+    assert_eq!(value(&mut session, "table orders"), "8");
+    drop(session);
+    lakebed_pgtest::wait_until("the start", || url(&cluster, &ci, "two").is_ok());
+    assert_eq!(
+        cluster.json(&["endpoint", "show", "acme-one"])[0]["state"],
+        "suspended"
+    );
     assert_eq!(
         ci.run(&cluster, "branch diff one --database postgres").unwrap(),
         ""

@@ -129,7 +129,7 @@ pub fn rule(path: &str) -> Option<Rule> {
         ("Standbys", "KeepWarm" | "SaveHotPages") | ("Witness", "GetWriterSilence") => {
             Some(rule!(CONTROLLERS))
         }
-        ("ComputeLimits", "InspectLimits") => Some(rule!(CONTROLLERS)),
+        ("ComputeLimits", "InspectLimits" | "YieldCompute") => Some(rule!(CONTROLLERS)),
         ("ComputeSessions", "CollectSessions") => Some(rule!(CONTROLLERS)),
         ("ComputeSessions", "ReportSessions") => Some(rule!(TUNNELS)),
         ("ComputePlatforms", "RunPlatformStep") => Some(rule!(CONTROLLERS)),

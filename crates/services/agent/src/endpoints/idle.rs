@@ -96,6 +96,15 @@ impl Observation {
         all.take(MAX_REASONS).collect()
     }
 
+    /// What prevents giving way to another compute: any session, but not autovacuum, which usually follows a migration.
+    pub fn uses(mut self) -> Vec<String> {
+        self.backends
+            .retain(|backend| backend.kind != "autovacuum worker");
+        let mut uses = self.blockers();
+        uses.extend(self.clients().next().map(|_| "a session".to_owned()));
+        uses
+    }
+
     /// The work outside sessions that a restart interrupts, except what Postgres resumes automatically.
     pub fn jobs(&self) -> impl Iterator<Item = String> {
         self.backends.iter().filter_map(|backend| {
@@ -175,6 +184,9 @@ mod tests {
                 ..Observation::default()
             };
             assert_eq!(seen.blockers().first().map(String::as_str), expected, "{seen:?}");
+            let is_used =
+                !seen.backends[0].kind.starts_with("autovacuum") && !seen.backends[0].state.is_empty();
+            assert_eq!(!seen.clone().uses().is_empty(), is_used, "{seen:?}");
         }
     }
 }

@@ -10,6 +10,8 @@ use tonic::{Request, Response, Status};
 
 use super::run::Run;
 use super::service::Service;
+use super::suspend::Cause;
+use super::{Agent, detached};
 use crate::lock;
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -99,8 +101,45 @@ async fn send(run: &Run) {
     *lock(&run.limits.0) = (!is_unlimited || response.is_err()).then_some(response);
 }
 
+/// Returns the endpoint that has stopped.
+async fn yield_compute(agent: &Agent, names: Vec<String>) -> Option<String> {
+    let candidate = |name: String| {
+        let slot = agent.known(&name)?;
+        let run = lock(&slot.state).run.clone()?;
+        // A repeated request waits for the stop that the first has begun.
+        Some(((!run.process.is_stopping(), run.last_activity()?), name, slot))
+    };
+    let mut candidates = Vec::from_iter(names.into_iter().filter_map(candidate));
+    candidates.sort_by_key(|(order, ..)| *order);
+    for (_, name, slot) in candidates {
+        let _changing = slot.changing.lock().await;
+        let Some(run) = slot.run() else {
+            return Some(name);
+        };
+        // The first look spares the clients of a busy compute the gateways' examination.
+        if run.last_activity().is_some()
+            && run.observe().await.is_ok_and(|seen| seen.uses().is_empty())
+            && agent.suspend(&slot, &run, Cause::Yield).await.is_ok()
+        {
+            return Some(name);
+        }
+    }
+    None
+}
+
 #[tonic::async_trait]
 impl ComputeLimits for Service {
+    async fn yield_compute(
+        &self,
+        request: Request<v1::YieldComputeRequest>,
+    ) -> Result<Response<v1::YieldedCompute>, Status> {
+        let (agent, names) = (self.0.clone(), request.into_inner().endpoints);
+        let stopped = detached(async move { Ok(yield_compute(&agent, names).await) });
+        let mut response = v1::YieldedCompute::default();
+        response.endpoint = stopped.await?.unwrap_or_default();
+        Ok(Response::new(response))
+    }
+
     async fn inspect_limits(
         &self,
         request: Request<v1::InspectLimitsRequest>,

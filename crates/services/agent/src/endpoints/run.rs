@@ -285,6 +285,11 @@ impl Run {
         (timeout != 0 && !self.process.is_pinned()).then(|| Duration::from_millis(timeout))
     }
 
+    /// When it was last seen in use. None if it is never suspended.
+    pub fn last_activity(&self) -> Option<Instant> {
+        self.idle_timeout().map(|_| lock(&self.activity).last)
+    }
+
     /// Whether the last look showed nothing against a suspension.
     pub fn is_idle(&self) -> bool {
         let (timeout, activity) = (self.idle_timeout(), lock(&self.activity));

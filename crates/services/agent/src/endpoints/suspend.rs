@@ -136,6 +136,8 @@ const BUSY: &str = "a client that has just become active";
 pub(super) enum Cause {
     Idle,
     Request,
+    /// Another compute needs its place. Even an idle session prevents that, because it could not wake the compute again.
+    Yield,
 }
 
 /// What keeps the compute awake; nothing if the gateways hold all its sessions back.
@@ -160,6 +162,7 @@ async fn examine(run: &Run, links: &[Link], round: u64, cause: Cause) -> Vec<Str
     blockers = match cause {
         Cause::Idle => seen.reasons_to_run(),
         Cause::Request => seen.blockers(),
+        Cause::Yield => seen.clone().uses(),
     };
     if blockers.is_empty() {
         blockers.extend(seen.unexamined(&examined));

@@ -18,6 +18,8 @@ use crate::service::{AgentCalls, Log};
 const INTERVAL: Duration = Duration::from_secs(2);
 /// Less than an agent waits for its claim.
 const TIMEOUT: Duration = Duration::from_secs(1);
+/// For a clean stop.
+const YIELD_TIMEOUT: Duration = Duration::from_secs(8);
 const CONCURRENT_CALLS: usize = 32;
 
 /// Runs while this member manages the cluster.
@@ -47,6 +49,32 @@ pub(crate) async fn settle(controller: &Controller, tenant: TenantId, occasion: 
         limits::doubts(core, state, tables, tenant, occasion)
     });
     ask_all(controller, doubts, Vec::new(), occasion).await;
+}
+
+/// Has an idle compute of the same token suspended for a start. Returns whether one has stopped; [`settle`] releases its permit.
+pub(crate) async fn make_room(controller: &Controller, starting: &str) -> bool {
+    let rivals = decide(controller, |core, state, tables| {
+        limits::rivals(core, state, tables, starting)
+    });
+    for (address, endpoints) in rivals {
+        let mut request = v1::YieldComputeRequest::default();
+        request.endpoints = endpoints;
+        let call = async |channel| ComputeLimitsClient::new(channel).yield_compute(request).await;
+        let agents = AgentCalls::of(controller).connections();
+        match agents.call(&address, YIELD_TIMEOUT, call).await {
+            Ok(yielded) if yielded.endpoint.is_empty() => {}
+            Ok(yielded) => {
+                tracing::info!(
+                    endpoint = yielded.endpoint,
+                    starting,
+                    "an idle compute has given way"
+                );
+                return true;
+            }
+            Err(error) => tracing::debug!(address, %error, "cannot ask an agent for an idle compute"),
+        }
+    }
+    false
 }
 
 /// Makes one call to each agent that has a doubt or is among `agents`.

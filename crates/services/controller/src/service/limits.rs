@@ -5,15 +5,17 @@ use lakebed_controller_core::limits::{self, Occasion};
 use lakebed_placement::limits::LimitChange;
 use lakebed_placement::replicated::TableChange;
 use lakebed_proto::v1;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::{Log, Result, lists};
 use crate::controller::Controller;
 use crate::followers::decide;
-use crate::leader::limits::settle;
+use crate::leader::limits::{make_room, settle};
 use crate::wire;
 
 const PAGE_SIZE: u32 = 1000;
+/// How often a start makes room, which concurrent starts may take.
+const MAX_YIELDS: u32 = 32;
 /// A smaller limit is probably a number that lacks its unit.
 const MIN_DATABASE_BYTES: u64 = 1 << 20;
 
@@ -94,19 +96,28 @@ pub async fn admit(controller: &Controller, endpoint: &str) -> Result<()> {
     let Some((tenant, name, is_exempt)) = limited? else {
         return Ok(());
     };
+    let propose = async |change| {
+        let change = TableChange::Limits(tenant, change);
+        Log::of(controller).propose_table(change).await.map(drop)
+    };
+    if is_exempt {
+        return propose(LimitChange::Count(name)).await;
+    }
     // The log decides. This only keeps repeated refusals out of it.
     let check = || decide(controller, |_, state, tables| tables.admit(state, tenant, &name));
-    if !is_exempt && check().is_err() {
-        settle(controller, tenant, Occasion::WaitingStart).await;
-        check().map_err(|rejection| wire::rejected(&rejection))?;
+    let attempt = async || {
+        if check().is_err() {
+            settle(controller, tenant, Occasion::WaitingStart).await;
+            check().map_err(|rejection| wire::rejected(&rejection))?;
+        }
+        propose(LimitChange::Admit(name.clone())).await
+    };
+    for _ in 0..MAX_YIELDS {
+        match attempt().await {
+            Err(status)
+                if status.code() == Code::ResourceExhausted && make_room(controller, endpoint).await => {}
+            result => return result,
+        }
     }
-    let change = TableChange::Limits(
-        tenant,
-        if is_exempt {
-            LimitChange::Count(name)
-        } else {
-            LimitChange::Admit(name)
-        },
-    );
-    Log::of(controller).propose_table(change).await.map(drop)
+    attempt().await
 }

@@ -59,6 +59,16 @@ pub async fn execute(agent: NodeId, call: &Call) -> Result<Reply, Status> {
             }
             reply(found)
         }),
+        "YieldCompute" => {
+            for name in call.message::<v1::YieldComputeRequest>().endpoints {
+                let _changing = starts::lock(agent, &name).await;
+                let is_idle = !is_pinned(agent, &name) && !site(|s| s.agents.in_use.contains(&name));
+                if is_idle && site(|s| s.stop_compute(agent, &name)).is_some() {
+                    return reply(message!(YieldedCompute { endpoint: name }));
+                }
+            }
+            reply(())
+        }
         "RunPlatformStep" => reply(site(|s| adopt(s, agent, call.message()))?),
         "Probe" => Err(Status::unimplemented("")),
         "KeepWarm" => reply(site(|s| keep_warm(s, agent, call.message()))),

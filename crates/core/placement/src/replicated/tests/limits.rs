@@ -192,6 +192,14 @@ fn owners_standbys_and_exemptions_have_format_10() {
         whole.apply(&admit(endpoint)).unwrap();
     }
     assert_eq!(whole.apply(&admit("acme-b3")), Err(owners::TOO_MANY_COMPUTES));
+    let permits = whole.tables.limits().permits_of(tenant).unwrap();
+    for (id, expected) in [(3, &["acme-b2"][..]), (2, &[]), (1, &[])] {
+        let rivals = whole
+            .tables
+            .owners()
+            .rivals(&whole.state, (tenant, timeline_id(id)), permits);
+        assert_eq!(Vec::from_iter(rivals.iter().map(|it| it.as_str())), expected);
+    }
 
     whole.apply(&set()).unwrap();
     let timeline = timeline_id(3);
