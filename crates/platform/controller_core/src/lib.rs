@@ -21,6 +21,7 @@ pub mod index;
 pub mod inheritance;
 pub mod inventory;
 pub mod jobs;
+pub mod leftovers;
 pub mod limits;
 pub mod look_back;
 pub mod nodes;
@@ -84,6 +85,8 @@ pub struct Leader {
     pub operations: lakebed_placement::operation::Operations,
     /// Replaced in each round, so that planning needs no lock.
     pub shard_loads: Arc<balance::shard_loads::ShardLoads>,
+    /// The earlier states of tokens' branches.
+    pub leftovers: leftovers::Leftovers,
     warmings: warming::Warmings,
     uses: expiry::Uses,
     sizes: limits::Sizes,
@@ -108,6 +111,7 @@ impl Leader {
             snapshots: Default::default(),
             operations: Default::default(),
             shard_loads: Default::default(),
+            leftovers: Default::default(),
             warmings: Default::default(),
             uses: Default::default(),
             sizes: Default::default(),

@@ -23,6 +23,7 @@ use lakebed_types::{Lsn, TimelineId};
 use tonic::{Code, Status};
 
 use crate::agents::Agents;
+use crate::leftovers::Leftovers;
 pub use admission::{admit, busy, cancel, check_upgrade, repeated};
 pub use results::{after, rejected};
 pub use steps::{interruption, next};
@@ -46,6 +47,8 @@ pub struct Context<'a> {
     pub unix_micros: i64,
     /// The end of the grace period of a branch that is deleted now, if it gets one.
     pub purge_unix_micros: Option<i64>,
+    /// The resets whose previous state gets a shorter one.
+    pub leftovers: &'a Leftovers,
     /// A client waits for the operation, and will see its notices.
     pub is_attended: bool,
 }
@@ -61,6 +64,7 @@ impl<'a> Context<'a> {
             unix_micros,
             followers: Followers::NONE,
             purge_unix_micros: None,
+            leftovers: Leftovers::NONE,
             is_attended: false,
         }
     }

@@ -48,7 +48,7 @@ pub(crate) fn decide<T>(controller: &Controller, decide: impl FnOnce(Context<'_>
     let (tables, core) = (controller.raft.tables(), controller.core());
     let view = View::new(tables.operations(), &core.operations);
     let mut context = Context::new(&state, view, &core.agents, term, unix_micros());
-    context.followers = tables.followers();
+    (context.followers, context.leftovers) = (tables.followers(), &core.leftovers);
     context.purge_unix_micros = purge_time(&controller.config, &state, false);
     decide(context)
 }

@@ -257,7 +257,10 @@ fn replace(context: Context<'_>, operation: &Operation, new: &Replacement) -> Ef
         (Kind::Reset(_), _) => Effect::of(Change::ResetBranch {
             restore,
             discard: new.discard && !operation.keeps_passwords,
-            purge_unix_micros: context.purge_unix_micros,
+            purge_unix_micros: context
+                .leftovers
+                .of_reset(operation.id)
+                .or(context.purge_unix_micros),
         }),
         // The timeline remembers the request for longer than the table does.
         (_, Some(tag)) if context.state.cluster.is_some() => Effect::of(Change::Tagged {

@@ -46,7 +46,7 @@ pub(super) async fn advance(
         let details = due.timeline.map(|timeline| format!("timeline={timeline}"));
         let (action, message) = match is_expiry {
             true => ("ExpireBranch", "deleting an expired branch"),
-            false => ("Purge", "the grace period has ended; purging"),
+            false => ("Purge", "purging what was deleted"),
         };
         tracing::info!(%tenant, timeline = due.timeline.map(tracing::field::display), "{message}");
         controller
@@ -66,12 +66,11 @@ async fn expire(
     let step = {
         let (state, tables) = (log.state(), controller.raft.tables());
         let until = purge_time(&controller.config, &state, false).unwrap_or_else(unix_micros);
-        expiry::next_step(
-            &mut controller.core(),
-            (&state, &tables),
-            (tenant, timeline),
-            until,
-        )
+        let core = &mut controller.core();
+        expiry::next_step(core, (&state, &tables), (tenant, timeline), until).map(|step| {
+            core.leftovers
+                .shorten(step, (&state, tables.owners()), (tenant, timeline), unix_micros())
+        })
     };
     let Some(step) = step else {
         return Ok(Outcome::Unchanged);

@@ -82,6 +82,16 @@ pub(super) async fn run(controller: Arc<Controller>) {
                 silent: Mutex::default(),
             },
         );
+        let excess = crate::followers::decide(&controller, |core, state, tables| {
+            core.leftovers
+                .excess(state, tables.owners(), round.now_unix_micros)
+        });
+        for due in excess {
+            // No clock decides these.
+            if let Err(error) = deletions::advance(&controller, &due, async { Ok(()) }).await {
+                tracing::debug!(?due, %error, "a purge has to wait");
+            }
+        }
         let (due, pause) = controller.decide(|core, state| horizons.due(state, &mut core.writers));
         let raises: Vec<_> = due
             .into_iter()

@@ -5,19 +5,37 @@ use lakebed_placement::replicated::Recall;
 use lakebed_placement::replicated::TableChange;
 use lakebed_placement::{Change, Command, Name, Rejection, State, TenantState};
 use lakebed_proto::v1;
-use lakebed_types::TimelineId;
+use lakebed_types::{TenantId, TimelineId};
 use tonic::{Code, Status};
 
+use super::agent_calls::has_agent;
 use super::{AgentCalls, Log, Result, Views};
 use crate::config::ControllerConfig;
 use crate::environment::unix_micros;
 use crate::wire;
+
+const INTERIM_MICROS: i64 = 60_000_000;
 
 /// When the grace period of a deletion ends; none if it is immediate.
 pub fn purge_time(config: &ControllerConfig, state: &State, purge: bool) -> Option<i64> {
     let grace = config.delete_grace_s;
     (!purge && grace > 0 && state.cluster.is_some())
         .then(|| unix_micros().saturating_add(grace as i64 * 1_000_000))
+}
+
+/// A compute needs its safekeepers to stop cleanly, and would wait for its lease to expire if they had deleted its timeline. So what
+/// has computes is first deleted until this time, and purged once they have stopped. The leader completes an interrupted purge then.
+fn interim_time(endpoints: &[v1::EndpointInfo]) -> Option<i64> {
+    endpoints
+        .iter()
+        .any(has_agent)
+        .then(|| unix_micros().saturating_add(INTERIM_MICROS))
+}
+
+fn undeleted_meanwhile(what: &str) -> Status {
+    Status::aborted(format!(
+        "the {what} was undeleted meanwhile, so it was not purged"
+    ))
 }
 
 pub async fn delete_tenant(
@@ -60,8 +78,29 @@ pub async fn delete_tenant(
     let (tenant, command, until) = decided.await?;
     if let Some(command) = command {
         let endpoints = views.hosted_endpoints(&log.state(), tenant, None);
-        log.commit(command).await?;
+        let interim = interim_time(&endpoints).filter(|_| matches!(command, Command::DeleteTenant { .. }));
+        let soft = interim.map(|purge_unix_micros| Change::SoftDeleteTenant {
+            tenant,
+            purge_unix_micros,
+        });
+        log.commit(soft.map_or(command, Command::from)).await?;
         calls.forget(endpoints).await;
+        if let Some(purge_unix_micros) = interim {
+            log.commit(Change::Purge {
+                tenant,
+                timeline: None,
+                purge_unix_micros,
+            })
+            .await?;
+            if log
+                .state()
+                .tenants
+                .get(&tenant)
+                .is_some_and(|it| it.state != TenantState::Deleting)
+            {
+                return Err(undeleted_meanwhile("tenant"));
+            }
+        }
         tracing::info!(%tenant, restorable = until.is_some(), "tenant deleted");
     }
     Ok(v1::DeleteTenantResponse {
@@ -76,6 +115,19 @@ pub async fn delete(
     views: Views<'_>,
     calls: AgentCalls<'_>,
     config: &ControllerConfig,
+    request: v1::DeleteBranchRequest,
+    keep_children: bool,
+) -> Result<v1::DeleteBranchResponse> {
+    let grace = |state: &State, _| purge_time(config, state, false);
+    delete_with(log, views, calls, grace, request, keep_children).await
+}
+
+/// As [`delete`], where `grace` returns the end of a timeline's grace period.
+pub(super) async fn delete_with(
+    log: Log<'_>,
+    views: Views<'_>,
+    calls: AgentCalls<'_>,
+    grace: impl FnOnce(&State, (TenantId, TimelineId)) -> Option<i64>,
     request: v1::DeleteBranchRequest,
     keep_children: bool,
 ) -> Result<v1::DeleteBranchResponse> {
@@ -100,47 +152,75 @@ pub async fn delete(
             )));
         }
         let is_unfinished = known.state == lakebed_placement::TimelineState::Importing;
-        let until = purge_time(config, state, request.purge || is_unfinished);
-        let command = match (&known.deleted, until) {
-            (Some(deleted), _) => Change::Purge {
+        let until = match request.purge || is_unfinished {
+            true => None,
+            false => grace(state, (tenant, timeline)),
+        };
+        let deleted = known.deleted.as_ref().map(|it| it.purge_unix_micros);
+        let endpoints = views.hosted_endpoints(state, tenant, Some(timeline));
+        Ok((tenant, timeline, deleted, until, endpoints))
+    });
+    let (tenant, timeline, deleted, until, endpoints) = decided.await?;
+    let commit = async |change, compatible: Command| match keep_children || log.has_tables() {
+        true => {
+            log.commit_table(TableChange::Ancestry(tenant, timeline, change))
+                .await
+        }
+        false => log.commit(compatible).await,
+    };
+    let purge = |purge_unix_micros| {
+        let change = match keep_children {
+            true => AncestryChange::PurgeKeepingChildren(purge_unix_micros),
+            false => AncestryChange::Purge(purge_unix_micros),
+        };
+        commit(
+            change,
+            Change::Purge {
                 tenant,
                 timeline: Some(timeline),
-                purge_unix_micros: deleted.purge_unix_micros,
+                purge_unix_micros,
             }
             .into(),
-            (None, Some(purge_unix_micros)) => Change::SoftDeleteBranch {
+        )
+    };
+    let interim = interim_time(&endpoints).filter(|_| deleted.or(until).is_none());
+    if let Some(seen) = deleted {
+        purge(seen).await?;
+    } else {
+        let (name, purge_unix_micros) = (wire::name(&request.name)?, until.or(interim));
+        let compatible = match purge_unix_micros {
+            Some(purge_unix_micros) => Change::SoftDeleteBranch {
                 tenant,
                 timeline,
                 purge_unix_micros,
             }
             .into(),
-            (None, None) => Command::DeleteBranch {
+            None => Command::DeleteBranch {
                 tenant,
-                name: wire::name(&request.name)?,
+                name: name.clone(),
             },
         };
-        let change = match &known.deleted {
-            Some(deleted) if keep_children => AncestryChange::PurgeKeepingChildren(deleted.purge_unix_micros),
-            Some(deleted) => AncestryChange::Purge(deleted.purge_unix_micros),
-            None => AncestryChange::Delete {
-                name: wire::name(&request.name)?,
-                purge_unix_micros: until,
+        commit(
+            AncestryChange::Delete {
+                name,
+                purge_unix_micros,
                 keep_children,
             },
-        };
-        Ok((
-            TableChange::Ancestry(tenant, timeline, change),
-            command,
-            until,
-            views.hosted_endpoints(state, tenant, Some(timeline)),
-        ))
-    });
-    let (change, compatible, until, endpoints) = decided.await?;
-    match keep_children || log.has_tables() {
-        true => log.commit_table(change).await?,
-        false => log.commit(compatible).await?,
-    };
+            compatible,
+        )
+        .await?;
+    }
     calls.forget(endpoints).await;
+    if let Some(seen) = interim {
+        purge(seen).await?;
+        if log
+            .state()
+            .timeline(tenant, timeline)
+            .is_some_and(|it| it.deleted.is_none() || it.is_restorable())
+        {
+            return Err(undeleted_meanwhile("branch"));
+        }
+    }
     tracing::info!(
         tenant = request.tenant,
         branch = request.name,

@@ -6,9 +6,10 @@
 use lakebed_auth::{Grant, Principal, Role, Target};
 use lakebed_controller_core::inheritance::options_of;
 use lakebed_controller_core::limits::Occasion;
-use lakebed_placement::Name;
+use lakebed_placement::operation::OperationId;
 use lakebed_placement::owners::{Terms, is_copy};
 use lakebed_placement::replicated::TableChange;
+use lakebed_placement::{Name, State};
 use lakebed_proto::access::{MANAGERS, Rpc};
 use lakebed_proto::convert;
 use lakebed_proto::v1::branch_logins_client::BranchLoginsClient;
@@ -21,6 +22,7 @@ use super::endpoints::{CONTROL_TIMEOUT, control_endpoint};
 use super::limits::checked;
 use super::{AgentCalls, Answer, Log, Result, Views, deletion, exposure, tokens};
 use crate::controller::Controller;
+use crate::environment::unix_micros;
 use crate::wire;
 
 const CALLS: [Rpc; 6] = [
@@ -159,6 +161,22 @@ impl Owner {
     }
 }
 
+/// The end of the grace period of a [state](lakebed_controller_core::leftovers) that a token's branch is about to leave.
+pub fn purge_time(
+    controller: &Controller,
+    state: &State,
+    timeline: (TenantId, TimelineId),
+    reset: Option<OperationId>,
+) -> Option<i64> {
+    let usual = deletion::purge_time(&controller.config, state, false)?;
+    Some(
+        controller
+            .core()
+            .leftovers
+            .note(timeline, reset, unix_micros(), usual),
+    )
+}
+
 pub async fn create_token(
     controller: &Controller,
     caller: &Principal,
@@ -261,6 +279,8 @@ pub async fn delete_branch(
                 .map(|()| id)
         });
         request.timeline = checked.await?.0.to_vec().into();
+        let grace = |state: &State, timeline| purge_time(controller, state, timeline, None);
+        return deletion::delete_with(log, views, calls, grace, request, keep_children).await;
     }
     deletion::delete(log, views, calls, &controller.config, request, keep_children).await
 }

@@ -15,7 +15,7 @@ use tonic::Status;
 
 use super::branch_import::active;
 use super::branches::{earlier, request_tag};
-use super::owners::Owner;
+use super::owners::{self, Owner};
 use super::replacements::KeepFor;
 use super::{Answer, BranchPoints, Log, Result, Views, random_id};
 use crate::branch_point::At;
@@ -97,7 +97,10 @@ pub async fn reset_branch(
         owner.require(request.keep_as.is_empty(), "cannot keep a previous state")?;
         request.from = owner.source(controller, &request.from)?;
         let operation = plan_reset(controller, &tenant, &request, tag.clone()).await?;
-        check(&operation.branch).map(|()| operation)
+        check(&operation.branch)?;
+        let previous = (operation.branch.tenant, operation.branch.timeline);
+        owners::purge_time(controller, &controller.raft.state(), previous, Some(operation.id));
+        Ok(operation)
     };
     replace(controller, &tenant, tag.as_ref(), keep_for.in_plan(plan)).await
 }

@@ -26,7 +26,7 @@ use crate::{Mutant, checks, oracle, token_passwords};
 pub const BAD_SETTING: &str = "test.bad";
 const REJECTED: &str = "Postgres rejects a setting";
 
-pub(super) async fn lock(agent: NodeId, name: &str) -> tokio::sync::OwnedMutexGuard<()> {
+pub async fn lock(agent: NodeId, name: &str) -> tokio::sync::OwnedMutexGuard<()> {
     site(|s| s.agents.slot(agent, name).changing.clone())
         .lock_owned()
         .await

@@ -54,6 +54,8 @@ macro_rules! call {
     };
 }
 
+mod limits;
+
 fn timeline_of(s: &Site, branch: &str) -> Option<TimelineId> {
     let (_, tenant) = s.log.state.find_tenant(TENANT)?;
     tenant.branches.get(&branch.parse().ok()?).copied()
