@@ -92,6 +92,7 @@ pub struct Controller {
     pub(crate) refusals: Refusals,
     pub(crate) credential_problems: problems::Problems,
     pub(crate) metrics: Metrics,
+    pub(crate) api_load: work::ApiLoad,
     pub(crate) ending: CancellationToken,
 }
 
@@ -169,6 +170,7 @@ impl Controller {
             refusals: Refusals::default(),
             credential_problems: Default::default(),
             metrics: Metrics::default(),
+            api_load: Default::default(),
             ending: CancellationToken::new(),
         }))
     }

@@ -37,7 +37,7 @@ mod usage;
 mod values;
 mod wal;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use axum::extract::DefaultBodyLimit;
 use axum::routing::{any, get};
@@ -201,24 +201,36 @@ pub fn openapi() -> serde_json::Value {
 
 /// The routes to add to a controller's admin server, as guarded routes: the API and the console.
 pub fn routes(controller: Arc<Controller>) -> Router {
-    let (api, rules) = api();
-    let state = Api {
-        rules: Arc::new(rules),
-        controller,
-        requests: Arc::new(Semaphore::new(MAX_REQUESTS)),
-        creations: Arc::new(Semaphore::new(MAX_CREATIONS)),
-        queries: Arc::default(),
-    };
     let public = console::routes()
         .route("/openapi.json", get(async || Json(openapi())))
         .route_layer(middleware::from_fn(guard::require_tls));
+    versioned(controller).merge(public)
+}
+
+/// The API for the gRPC port, so that a client needs only one address.
+///
+/// That port speaks only HTTP/2. With HTTP/1.1, a web page could send gRPC calls to a controller without TLS.
+pub(crate) fn for_grpc_port(controller: Arc<Controller>) -> Router {
+    versioned(controller).route_layer(middleware::map_request(guard::as_on_admin_port))
+}
+
+fn versioned(controller: Arc<Controller>) -> Router {
+    let ((api, rules), load) = (api(), &controller.api_load);
+    let slots =
+        |shared: &OnceLock<_>, count| Arc::clone(shared.get_or_init(|| Arc::new(Semaphore::new(count))));
+    let state = Api {
+        rules: Arc::new(rules),
+        requests: slots(&load.requests, MAX_REQUESTS),
+        creations: slots(&load.creations, MAX_CREATIONS),
+        queries: load.queries.clone(),
+        controller,
+    };
     Router::from(api)
         .layer(DefaultBodyLimit::max(MAX_JOB_BODY_BYTES))
         .layer(middleware::from_fn_with_state(state.clone(), guard::admit))
         .layer(middleware::map_response(problem::from_plain_errors))
         .route("/v1/{*rest}", any(problem::no_such_path))
         .with_state(state)
-        .merge(public)
 }
 
 #[cfg(test)]

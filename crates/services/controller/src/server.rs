@@ -20,7 +20,7 @@ pub use crate::controller::Controller;
 use crate::controller::LEADER_TIMEOUT;
 use crate::raft_transport::{self, RaftService};
 use crate::service::{endpoints, grpc, mask_keys, snapshots};
-use crate::{access, join, leader, watchdog};
+use crate::{access, http, join, leader, watchdog};
 
 /// Serves until `shutdown`; tells the address once requests are answered.
 pub async fn run(
@@ -32,7 +32,7 @@ pub async fn run(
 }
 
 impl Controller {
-    /// Answers gRPC and drives the nodes until `shutdown`. Tells the address once requests are answered. The data
+    /// Answers gRPC and the HTTP API, and drives the nodes until `shutdown`. Tells the address once requests are answered. The data
     /// directory is free once the last handle to the controller is gone.
     ///
     /// # Errors
@@ -61,8 +61,11 @@ impl Controller {
         tracing::info!(%address, node_id = self.config.node_id, "controller ready");
         let _ = on_ready.send(address);
         let routes = grpc::routes(self.clone()).add_service(RaftServer::new(RaftService(self.clone())));
+        // The HTTP API checks its callers itself.
+        let routes = access::protect(routes, &self).into_axum_router();
+        let routes = routes.merge(http::for_grpc_port(self.clone()));
         let (controller, told, mut raft) = (self.clone(), shutdown.clone(), self.raft.status());
-        let served = GrpcServer::on(listener).serve_until(access::protect(routes, &self), async move {
+        let served = GrpcServer::on(listener).serve_until(routes.into(), async move {
             tokio::select! {
                 () = shutdown.cancelled() => drop(controller.hand_over().await),
                 // An error: its thread has ended without saying why.

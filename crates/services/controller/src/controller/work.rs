@@ -73,3 +73,11 @@ pub(crate) struct Waiting {
 
 /// This process's key for tokens, and the time until which it signs.
 pub(crate) type Signing = tokio::sync::Mutex<Option<(Arc<Signer>, u64)>>;
+
+/// The work in progress of the HTTP API, whose limits cover all of its ports.
+#[derive(Default)]
+pub(crate) struct ApiLoad {
+    pub requests: std::sync::OnceLock<Arc<tokio::sync::Semaphore>>,
+    pub creations: std::sync::OnceLock<Arc<tokio::sync::Semaphore>>,
+    pub queries: Arc<crate::query::running::Running>,
+}

@@ -75,6 +75,16 @@ pub(super) async fn admit(
     Ok(on_behalf_of(caller, next.run(Request::from_parts(parts, body.into()))).await)
 }
 
+/// Gives a request on the gRPC port what [`admit`] checks: its connection, and the `Host` that HTTP/2 carries as `:authority`.
+pub(super) async fn as_on_admin_port(mut request: Request) -> Result<Request, Problem> {
+    let peer = lakebed_proto::access::peer(&request)?;
+    request.extensions_mut().insert(ConnectInfo(Client(peer)));
+    if let Some(host) = request.uri().authority().and_then(|it| it.as_str().parse().ok()) {
+        request.headers_mut().insert(header::HOST, host);
+    }
+    Ok(request)
+}
+
 /// For routes that need no credential. Where TLS is required, a console without it would ask for a token and send it unencrypted.
 pub(super) async fn require_tls(
     ConnectInfo(Client(peer)): ConnectInfo<Client>,
