@@ -31,13 +31,12 @@ struct Side {
 
 impl Side {
     async fn open(
-        client: &ClientArgs,
+        args: &DiffArgs,
         (name, branch): (&str, &str),
-        role: Option<&str>,
         programs: &Programs,
     ) -> anyhow::Result<Side> {
-        let url = endpoint::connection_string(client, branch, role).await?;
-        let databases = programs.databases(&url).await;
+        let url = endpoint::connection_string(&args.client, branch, args.role.as_deref()).await?;
+        let databases = programs.databases(&url, &args.databases).await;
         let databases = databases.with_context(|| format!("cannot list the databases of {name}"))?;
         Ok(Side {
             name: name.to_owned(),
@@ -52,8 +51,16 @@ impl Side {
             return Ok(None);
         }
         let dump = programs.dump(&self.url, database).await;
-        let dump = dump.with_context(|| format!("cannot dump database {database:?} of {}", self.name))?;
-        Ok(Some(statements::of(&dump)))
+        let (dump, unreadable) =
+            dump.with_context(|| format!("cannot dump database {database:?} of {}", self.name))?;
+        if !unreadable.is_empty() {
+            eprintln!(
+                "warning: the role cannot read {} of the tables in {}; their comments and storage options are not compared",
+                unreadable.len(),
+                self.label(database)
+            );
+        }
+        Ok(Some([statements::of(&dump), unreadable].concat()))
     }
 
     /// The name of a database's schema in the header of a diff.
@@ -120,13 +127,8 @@ async fn print(
 ) -> anyhow::Result<bool> {
     let progress = Progress::begin("connecting to both branches");
     let (old, new) = tokio::try_join!(
-        Side::open(&args.client, other, args.role.as_deref(), programs),
-        Side::open(
-            &args.client,
-            (&args.branch, &args.branch),
-            args.role.as_deref(),
-            programs
-        ),
+        Side::open(args, other, programs),
+        Side::open(args, (&args.branch, &args.branch), programs),
     )?;
     drop(progress);
     let mut databases = &old.databases | &new.databases;

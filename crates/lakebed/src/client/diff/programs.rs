@@ -18,6 +18,8 @@ const TIMEOUT: Duration = Duration::from_secs(3600);
 /// A connection limit of -2 marks a database whose drop was interrupted.
 const DATABASES: &str =
     "select datname from pg_catalog.pg_database where datallowconn and datconnlimit <> -2";
+/// The name and description of each table that `pg_dump` could not lock. `deploy/pull-request-branch` has the same query.
+const UNREADABLE: &str = include_str!("unreadable.sql");
 
 /// The directory of Postgres's client programs.
 pub struct Programs(PathBuf);
@@ -67,35 +69,49 @@ impl Programs {
         Ok(Programs(directory))
     }
 
-    /// The databases that allow connections.
-    pub async fn databases(&self, url: &str) -> anyhow::Result<BTreeSet<String>> {
+    /// The databases that allow connections. It tries the `wanted` ones first, because the role may have access to no other.
+    pub async fn databases(&self, url: &str, wanted: &[String]) -> anyhow::Result<BTreeSet<String>> {
+        let mut first_error = None;
+        for database in wanted {
+            match self.query(&with_database(url, database), DATABASES).await {
+                Ok(names) => return Ok(names.into_iter().collect()),
+                Err(error) => first_error = first_error.or(Some(error)),
+            }
+        }
+        match self.query(url, DATABASES).await {
+            Ok(names) => Ok(names.into_iter().collect()),
+            Err(error) => Err(first_error.unwrap_or(error)),
+        }
+    }
+
+    /// The schema of one database, and descriptions of the tables that are missing from it because the role cannot read them.
+    pub async fn dump(&self, url: &str, database: &str) -> anyhow::Result<(String, Vec<String>)> {
+        let url = with_database(url, database);
+        let mut pg_dump = self.client("pg_dump", &url);
+        pg_dump.args(["--schema-only", "--encoding=UTF8", "--lock-wait-timeout=60s"]);
+        let mut descriptions = Vec::new();
+        for [name, description] in self.query(&url, UNREADABLE).await?.as_chunks().0 {
+            pg_dump.arg(format!("--exclude-table={name}"));
+            descriptions.push(format!("{description}\n"));
+        }
+        Ok((output(pg_dump).await?, descriptions))
+    }
+
+    /// The values of all rows.
+    async fn query(&self, url: &str, sql: &str) -> anyhow::Result<Vec<String>> {
         let mut psql = self.client("psql", url);
         psql.args([
             "--no-psqlrc",
+            "--quiet",
             "--no-align",
             "--tuples-only",
+            "--field-separator-zero",
             "--record-separator-zero",
             "--command",
-            DATABASES,
+            sql,
         ]);
-        Ok(output(psql)
-            .await?
-            .split_terminator('\0')
-            .map(str::to_owned)
-            .collect())
-    }
-
-    /// The schema of one database.
-    pub async fn dump(&self, url: &str, database: &str) -> anyhow::Result<String> {
-        // The parameter overrides the URL's path.
-        let separator = if url.contains('?') { '&' } else { '?' };
-        let url = format!(
-            "{url}{separator}dbname={}",
-            utf8_percent_encode(database, NON_ALPHANUMERIC)
-        );
-        let mut pg_dump = self.client("pg_dump", &url);
-        pg_dump.args(["--schema-only", "--encoding=UTF8", "--lock-wait-timeout=60s"]);
-        output(pg_dump).await
+        let text = output(psql).await?;
+        Ok(text.split_terminator('\0').map(str::to_owned).collect())
     }
 
     fn client(&self, name: &str, url: &str) -> Command {
@@ -113,6 +129,15 @@ impl Programs {
         }
         command
     }
+}
+
+/// The parameter overrides the URL's path.
+fn with_database(url: &str, database: &str) -> String {
+    let separator = if url.contains('?') { '&' } else { '?' };
+    format!(
+        "{url}{separator}dbname={}",
+        utf8_percent_encode(database, NON_ALPHANUMERIC)
+    )
 }
 
 async fn major_of(directory: &Path) -> anyhow::Result<u32> {
