@@ -392,9 +392,11 @@ fn for_publishing(scope: &Scope) -> Vec<Rule> {
 fn for_streaming(plan: &Plan, needed: usize) -> Vec<Rule> {
     let own = slots::prefix(plan.id);
     vec![
+        // From version 19, the first slot on a primary turns logical decoding on.
         rule(Error, "wal_level", "logical replication needs wal_level = logical, and the source has",
             "select setting, 'ALTER SYSTEM SET wal_level = logical; -- or the provider''s setting for logical replication; then restart'
-            from pg_settings where name = 'wal_level' and setting <> 'logical'"),
+            from pg_settings where name = 'wal_level' and setting <> 'logical'
+                and not (setting = 'replica' and current_setting('server_version_num')::int >= 190000 and not pg_is_in_recovery())"),
         rule(Error, "output_plugin", "subscriptions need the plugin pgoutput, which is missing from",
             "select name, format('ALTER SYSTEM SET %s = %s; SELECT pg_reload_conf();', name, concat_ws(', ', 'pgoutput', nullif(setting, '')))
             from pg_settings where name = 'output_plugin_libraries' and setting !~ '\\mpgoutput\\M'"),

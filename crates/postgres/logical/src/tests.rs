@@ -64,7 +64,10 @@ fn start(installation: &Installation) -> Cluster {
     let mut cluster = Cluster::init_with(installation, &InitOptions::default());
     let rules = "local replication all reject\nlocal all keeper scram-sha-256\nlocal all all trust\n";
     std::fs::write(cluster.data_dir().join("pg_hba.conf"), rules).unwrap();
-    cluster.start(&SETTINGS);
+    let mut settings = SETTINGS.to_vec();
+    // The first slot turns logical decoding on.
+    settings.extend((installation.major >= 19).then_some("wal_level=replica"));
+    cluster.start(&settings);
     cluster
 }
 
