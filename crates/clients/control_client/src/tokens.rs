@@ -13,9 +13,23 @@ use tonic::{Response, Status};
 pub async fn create(
     channel: Channel,
     token: CreateTokenRequest,
-    mut terms: CreateBranchTokenRequest,
+    terms: CreateBranchTokenRequest,
 ) -> Result<CreatedToken, Status> {
-    let created = if token.role == "branches" {
+    create_with_notices(channel, token, terms)
+        .await
+        .map(Response::into_inner)
+}
+
+/// As [`create`], with the response's metadata.
+///
+/// # Errors
+/// The controller's refusal.
+pub async fn create_with_notices(
+    channel: Channel,
+    token: CreateTokenRequest,
+    mut terms: CreateBranchTokenRequest,
+) -> Result<Response<CreatedToken>, Status> {
+    if token.role == "branches" {
         (terms.name, terms.ttl_seconds) = (token.name, token.ttl_seconds);
         (terms.tenant, terms.parent) = (token.tenant, token.branch);
         BranchTokensClient::new(channel).create_branch_token(terms).await
@@ -25,6 +39,5 @@ pub async fn create(
         Err(Status::invalid_argument(
             "only the role branches takes a login, limits and a TTL for its branches",
         ))
-    };
-    created.map(Response::into_inner)
+    }
 }

@@ -1,13 +1,18 @@
 //! `lakebed token`.
 
+use lakebed_control_client::tokens::create_with_notices;
 use lakebed_controller::http::shapes;
 use lakebed_input::rfc3339;
 use lakebed_proto::v1;
+use lakebed_transport::Security;
 use serde_json::{Value, json};
 
 use super::{controller, reply, table};
-use crate::cli::TokenCommand;
+use crate::cli::{ClientArgs, TokenCommand};
 use crate::output;
+
+/// The role of a branch token.
+const BRANCHES: &str = "branches";
 
 /// Runs one subcommand.
 pub async fn run(command: TokenCommand, as_json: bool) -> anyhow::Result<()> {
@@ -40,13 +45,19 @@ pub async fn run(command: TokenCommand, as_json: bool) -> anyhow::Result<()> {
             (terms.login, terms.branch_ttl_seconds) = (login, branch_ttl.map(u64::from));
             [terms.branches, terms.computes] =
                 [branches, computes].map(|limit| limit.map(|it| v1::NewLimit { value: it.some() }));
-            let created =
-                lakebed_control_client::tokens::create(super::channel(&client).await?, request, terms);
+            let created = create_with_notices(super::channel(&client).await?, request, terms);
             let created = created.await.map_err(super::refused)?;
+            let (notices, created) = (lakebed_controller::notices::of(&created), created.into_inner());
+            for notice in &notices {
+                eprintln!("notice: {notice}");
+            }
             let info = created.info.unwrap_or_default();
+            let variables = variables(&client, &info);
             if as_json {
                 let mut line = to_json(&info);
                 line["token"] = created.token.into();
+                line["notices"] = notices.into();
+                line["variables"] = variables.into_iter().collect();
                 println!("{line}");
             } else {
                 println!("{}", created.token);
@@ -56,6 +67,12 @@ pub async fn run(command: TokenCommand, as_json: bool) -> anyhow::Result<()> {
                     scope_text(&info),
                     rfc3339::format(info.expires_unix_micros)
                 );
+                if info.role == BRANCHES {
+                    eprintln!("\nGive CI that token as the secret LAKEBED_TOKEN, and these variables:\n");
+                    for (name, value) in variables {
+                        eprintln!("export {name}={value}");
+                    }
+                }
             }
         }
         TokenCommand::List { client } => {
@@ -101,6 +118,33 @@ pub async fn run(command: TokenCommand, as_json: bool) -> anyhow::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Where a token's holder reaches the controllers, and the CA of their certificates unless it is a public one.
+fn address_and_ca(client: &ClientArgs) -> Option<(String, Option<String>)> {
+    let controllers = super::addresses(client).ok()?.0.join(",");
+    let ca = Security::installed().map(|it| String::from_utf8_lossy(&it.ca_bundle()).into_owned());
+    Some((format!("lakebed://{controllers}"), ca))
+}
+
+/// The environment of `deploy/pull-request-branch`, without the secret.
+fn variables(client: &ClientArgs, info: &v1::TokenInfo) -> Vec<(&'static str, String)> {
+    let (address, ca) = address_and_ca(client).unzip();
+    let all = [
+        ("LAKEBED_CONNECT", address),
+        ("PR_PARENT", (info.role == BRANCHES).then(|| info.scope.clone())),
+        ("LAKEBED_CA", ca.flatten().as_deref().map(one_word)),
+    ];
+    all.into_iter()
+        .filter_map(|(name, value)| Some((name, value?)))
+        .collect()
+}
+
+/// The Base64 of a bundle's certificates, separated by commas. Unlike PEM, it needs no quotes in a shell or a form.
+fn one_word(pem: &str) -> String {
+    let bodies = pem.split("-----BEGIN CERTIFICATE-----").skip(1);
+    let bodies = bodies.filter_map(|rest| Some(rest.split_once('-')?.0.replace(char::is_whitespace, "")));
+    bodies.collect::<Vec<_>>().join(",")
 }
 
 /// The ID of the token with this name. Anything else is passed on as an ID, and never printed: it may be a token itself.

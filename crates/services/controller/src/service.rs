@@ -42,6 +42,7 @@ pub(crate) mod snapshots;
 pub(crate) mod start_checks;
 pub(crate) mod status;
 pub(crate) mod tenants;
+mod token_logins;
 pub(crate) mod tokens;
 mod unknown;
 pub(crate) mod upgrades;

@@ -123,7 +123,7 @@ struct NewToken {
     /// Default: 30 days.
     #[schema(minimum = 1, maximum = 31622400)]
     ttl_seconds: Option<u64>,
-    /// For `branches`: its Postgres role. Default: that of an earlier token of this name, or the parent's admin role.
+    /// For `branches`: its Postgres role, which must exist on the parent. Default: that of an earlier token of this name, or the parent's admin role.
     login: Option<String>,
     /// For `branches`: the default and longest TTL of its branches. Initially 30 days.
     #[schema(minimum = 600, maximum = 31622400)]
@@ -145,6 +145,8 @@ struct CreatedToken {
     info: Token,
     /// The secret. It is not stored, and cannot be shown again.
     token: String,
+    /// Warnings, such as that `login` could not be checked.
+    notices: Vec<String>,
 }
 
 /// Create a token.
@@ -165,12 +167,15 @@ async fn create_token(
     });
     (terms.login, terms.branch_ttl_seconds) = (new.login, new.branch_ttl_seconds);
     (terms.branches, terms.computes) = (new.branches.map(limit), new.computes.map(limit));
-    let created = lakebed_control_client::tokens::create(api.channel().await?, request, terms).await?;
+    let created =
+        lakebed_control_client::tokens::create_with_notices(api.channel().await?, request, terms).await?;
+    let (notices, created) = (crate::notices::of(&created), created.into_inner());
     Ok((
         StatusCode::CREATED,
         Json(CreatedToken {
             info: created.info.unwrap_or_default().into(),
             token: created.token,
+            notices,
         }),
     ))
 }

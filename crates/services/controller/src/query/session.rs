@@ -126,6 +126,21 @@ impl Session {
         }
     }
 
+    /// Logs in to a running compute as Lakebed's own components do.
+    pub async fn as_admin(endpoint: &v1::EndpointInfo) -> Result<Session, LoginError> {
+        let open = |database| {
+            let login = Login {
+                database,
+                ..Login::admin(endpoint)
+            };
+            Session::open(Route::Agent, endpoint, login, true)
+        };
+        match open("postgres").await {
+            Ok(session) => Ok(session),
+            Err(_) => open("template1").await,
+        }
+    }
+
     /// Postgres rolls an open transaction back.
     pub async fn close(mut self) {
         let _ = timeout(CANCEL_TIMEOUT, self.connection.send(frontend::terminate)).await;
@@ -217,21 +232,7 @@ async fn request_cancel(route: Route, endpoint: &v1::EndpointInfo, key: &CancelK
 
 /// As the admin role, because a query can lock its own role out.
 async fn terminate(endpoint: &v1::EndpointInfo, pid: u32) -> Result<(), LoginError> {
-    let open = |database| {
-        Session::open(
-            Route::Agent,
-            endpoint,
-            Login {
-                database,
-                ..Login::admin(endpoint)
-            },
-            true,
-        )
-    };
-    let mut session = match open("postgres").await {
-        Ok(session) => session,
-        Err(_) => open("template1").await?,
-    };
+    let mut session = Session::as_admin(endpoint).await?;
     let (sql, mut reader) = (
         format!("select pg_catalog.pg_terminate_backend({pid})"),
         Reader::new(0),

@@ -208,6 +208,7 @@ pub async fn create_token(
             "the TTL of its branches must be between 10 minutes and 366 days",
         ));
     }
+    let is_login_given = request.login.is_some();
     let found = log.look(|state| {
         let (id, tenant) = wire::tenant(state, &request.tenant)?;
         let parent = wire::branch(tenant, &wire::name(&request.parent)?)?.0;
@@ -231,6 +232,10 @@ pub async fn create_token(
         Ok((id, format!("{}/{}", tenant.name, request.parent), terms))
     });
     let (tenant, scope, terms) = found.await?;
+    let notice = match is_login_given {
+        true => super::token_logins::check(controller, (tenant, terms.parent), &scope, &terms.login).await?,
+        false => None,
+    };
     let id = tokens::new_id()?;
     let change = TableChange::Owner(tenant, name.clone(), id.clone(), terms);
     log.require(change.format())?;
@@ -245,7 +250,7 @@ pub async fn create_token(
     let created = tokens::issue(log, &controller.signing, claims, "branches".to_owned(), scope).await?;
     log.commit_table(change).await?;
     crate::leader::limits::settle(controller, tenant, Occasion::NewLimit).await;
-    Ok(created)
+    Ok(crate::notices::attach(created, notice))
 }
 
 /// Binds an owner's request to the timeline that was checked.
