@@ -14,7 +14,7 @@ inputs:
   connect:
     description: Controllers of the tier, as lakebed://HOST:PORT. Overrides LAKEBED_CONNECT.
   ca:
-    description: Contents of the tier's ca.crt. Overrides LAKEBED_CREDENTIALS.
+    description: The tier's CA, as `lakebed token create` prints it or as PEM. Overrides LAKEBED_CA.
   token:
     description: A branch token. Overrides LAKEBED_TOKEN.
   parent:
@@ -42,7 +42,7 @@ runs:
         INPUT_ACTION: ${{ inputs.action }}
         INPUT_NUMBER: ${{ inputs.number }}
         INPUT_MIGRATE: ${{ inputs.migrate }}
-        INPUT_CA: ${{ inputs.ca }}
+        LAKEBED_CA: ${{ inputs.ca || env.LAKEBED_CA }}
         LAKEBED_CONNECT: ${{ inputs.connect || env.LAKEBED_CONNECT }}
         LAKEBED_TOKEN: ${{ inputs.token || env.LAKEBED_TOKEN }}
         PR_PARENT: ${{ inputs.parent || env.PR_PARENT }}
@@ -55,10 +55,6 @@ runs:
             [[ ${!name} ]] || unset "$name"
         done
         work=$(mktemp -d "$RUNNER_TEMP/lakebed.XXXXXX")
-        if [[ $INPUT_CA ]]; then
-            printf '%s\n' "$INPUT_CA" >"$work/ca.crt"
-            export LAKEBED_CREDENTIALS=$work
-        fi
 
         # Messages quote names, which the runner must not take for workflow commands.
         resume=$(od -An -N16 -tx1 /dev/urandom | tr -d ' \n')

@@ -3,7 +3,10 @@ name: Database branch
 
 on:
   pull_request:
-    types: [opened, reopened, synchronize, closed]
+    types: [opened, reopened, synchronize]
+  # A pull request with conflicts starts no pull_request run. This event checks out your own code; never give checkout a `ref`.
+  pull_request_target:
+    types: [closed]
 
 permissions:
   contents: read
@@ -13,9 +16,9 @@ concurrency: lakebed-pr-${{ github.event.pull_request.number }}
 
 jobs:
   branch:
-    # Forks get no secrets.
-    if: github.event.pull_request.head.repo.full_name == github.repository
-    # The runner needs lakebed, psql and pg_dump, and must reach the tier.
+    # Forks and Dependabot get no secrets.
+    if: github.event.pull_request.head.repo.full_name == github.repository && github.event.pull_request.user.login != 'dependabot[bot]'
+    # The runner needs curl, jq, psql and pg_dump, and must reach the tier.
     runs-on: self-hosted
     steps:
       - uses: actions/checkout@v5
@@ -27,6 +30,7 @@ jobs:
           ca: ${{ vars.LAKEBED_CA }}
           token: ${{ secrets.LAKEBED_TOKEN }}
           parent: ${{ vars.PR_PARENT }}
+          database: shop
           migrate: ./migrate
       - if: github.event.action != 'closed'
         env:

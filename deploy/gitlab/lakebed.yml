@@ -1,5 +1,11 @@
 # Keeps a database branch for each merge request; see docs/use/pull-requests.md.
-# The jobs need bash, lakebed, pull-request-branch, psql and pg_dump on PATH.
+# The jobs need bash, pull-request-branch, curl, jq, psql and pg_dump on PATH.
+
+# The jobs below start a merge request pipeline, whose result decides whether the request can be merged. Without any
+# workflow rule, that pipeline would omit the project's jobs that have no rules. The project's own rules replace this one.
+workflow:
+  rules:
+    - when: always
 
 .lakebed:
   stage: test
@@ -9,13 +15,6 @@
   resource_group: lakebed-pr-$CI_MERGE_REQUEST_IID
   environment:
     name: lakebed/pr-$CI_MERGE_REQUEST_IID
-  before_script:
-    - &credentials |
-      if [[ ${LAKEBED_CA-} ]]; then
-          LAKEBED_CREDENTIALS=$(mktemp -d)
-          export LAKEBED_CREDENTIALS
-          printf '%s\n' "$LAKEBED_CA" >"$LAKEBED_CREDENTIALS/ca.crt"
-      fi
 
 lakebed-branch:
   extends: .lakebed
@@ -23,7 +22,6 @@ lakebed-branch:
     on_stop: lakebed-delete
   # `script` runs in the same shell, so it gets DATABASE_URL and `masked` without an artifact.
   before_script:
-    - *credentials
     - |
       # GitLab cannot mask a value that a job obtains. This runs a command, and hides the URL and its password in the output.
       masked() (
@@ -39,9 +37,7 @@ lakebed-branch:
       # PR_MIGRATE is a program and not shell code, because GitLab expands other variables in it.
       lakebed_changes=$(pull-request-branch update "$CI_MERGE_REQUEST_IID" masked "${PR_MIGRATE:-true}") || exit
     - |
-      lakebed_branch=pr-$CI_MERGE_REQUEST_IID
-      [[ ${PR_PARENT-} != */* ]] || lakebed_branch=${PR_PARENT%%/*}/$lakebed_branch
-      DATABASE_URL=$(lakebed connection-string "$lakebed_branch" "--database=${PR_DATABASE-postgres}" ${PR_ROLE+"--role=$PR_ROLE"}) || exit
+      DATABASE_URL=$(pull-request-branch url "$CI_MERGE_REQUEST_IID") || exit
       export DATABASE_URL
       unset LAKEBED_TOKEN
     - masked cat <<<"${lakebed_changes:-No schema changes.}" >schema-changes.txt

@@ -241,7 +241,10 @@ fn no_password_passes_between_a_token_and_other_branches() {
 
     cluster.run(&["snapshot", "create", "acme/pr", "--name", "saved"]);
     cluster.run(&["branch", "create", "acme/child", "--from", "saved"]);
-    let other = token(&cluster, "other --role branches --for acme/child --login app");
+    // The check of a given login would start the child, which removes its passwords.
+    let earlier = token(&cluster, "other --role branches --for acme/main --login app");
+    cluster.run(&["token", "revoke", &earlier.id]);
+    let other = token(&cluster, "other --role branches --for acme/child");
     other.run(&cluster, "branch create second --from child").unwrap();
     is_refused(&on("second"));
     query(&url(&cluster, &other, "second").unwrap(), "").unwrap();
@@ -313,24 +316,83 @@ fn a_superuser_gets_no_branch_whose_files_would_open_the_parent() {
 #[test]
 fn jobs_with_that_token_alone_leave_production_undisturbed() {
     let cluster = start();
+    cluster.run(&["endpoint", "suspend", MAIN]);
+    let create = |parent, login| ["token", "create", "x", "--role=branches", parent, login];
+    cluster.refuses(
+        &create("--for=acme/main", r"--login=app\'"),
+        "does not exist on acme/main",
+    );
+    cluster.run(&["snapshot", "create", "acme/main", "--name", "saved"]);
+    let created = cluster.json(&create("--for=acme/saved", "--login=app")).remove(0);
+    assert!(
+        created["notices"].to_string().contains("cannot check"),
+        "{created}"
+    );
+    let variables = &created["variables"];
+    assert_eq!(variables["PR_PARENT"], "acme/saved");
+    assert_eq!(
+        variables["LAKEBED_CONNECT"],
+        format!("lakebed://{}", cluster.address("c1"))
+    );
+    cluster.run(&["snapshot", "delete", "acme/saved"]);
+
     // Its successor has the same login, although no branch is left to share.
     let first = token(&cluster, "ci --role branches --for acme/main --login app");
     cluster.run(&["token", "revoke", &first.id]);
     let ci = token(&cluster, "ci --role branches --for acme/main");
     run(&mut job(&cluster, &ci, "tests/ci-steps"));
 
-    let migrate = r#"psql -X "$DATABASE_URL" -c 'alter table orders add note text'"#;
+    // The login can reach only its own database, and read only some tables there.
+    cluster.sql(MAIN, "create database shop owner app");
+    let shop = format!("{}&dbname=shop", cluster.url_at("g1", MAIN));
+    let tables = r#"create table orders (); create table given (); alter table orders owner to app; alter table given owner to app;
+        create table "Sal*ary" (); create schema hr; create table hr.staff (); grant select on hr.staff to app; select 1"#;
+    query(&shop, tables).unwrap();
+    cluster.sql(MAIN, "revoke connect on database postgres, template1 from public");
+    let migrate = r#"psql -X "$DATABASE_URL" -c 'alter table orders add note text; revoke all on given from app; alter table given add gift int'"#;
     let spawn = |number: u32| {
         let [mut update, mut delete] = [(); 2].map(|()| job(&cluster, &ci, "deploy/pull-request-branch"));
         update.args(["update", &number.to_string(), "sh", "-c", migrate]);
+        // Nothing listens at the first address.
+        let connect = format!("lakebed://127.0.0.1:1,{}", cluster.address("c1"));
+        update
+            .env("LAKEBED_CONNECT", connect)
+            .env("PR_PARENT", "main")
+            .env("PR_DATABASE", "shop")
+            .env("LAKEBED_CA", variables["LAKEBED_CA"].as_str().unwrap());
+        let mut compare = cluster.command(&["branch", "diff", &format!("pr-{number}"), "--database=shop"]);
+        compare.env("LAKEBED_TOKEN", &ci.secret);
         move || {
-            for _ in 0..2 {
-                let diff = run(&mut update);
-                assert!(diff.contains("+    note text"), "{diff}");
+            run(&mut update);
+            for diff in [&mut update]
+                .into_iter()
+                .chain((number == 0).then_some(&mut compare))
+                .map(run)
+            {
+                let has = |text| diff.contains(text);
+                assert!(
+                    has("+    note text") && has("+    gift integer") && !has("hr.staff"),
+                    "{diff}"
+                );
             }
             run(delete.args(["delete", &number.to_string()]));
         }
     };
+    for (variable, refusal) in [
+        ("LAKEBED_TOKEN", "neither a token"),
+        ("LAKEBED_CREDENTIALS", "certificate"),
+    ] {
+        let mut stranger = job(&cluster, &ci, "deploy/pull-request-branch");
+        let output = stranger
+            .args(["delete", "1"])
+            .env_remove(variable)
+            .output()
+            .unwrap();
+        assert!(
+            String::from_utf8_lossy(&output.stderr).contains(refusal),
+            "{output:?}"
+        );
+    }
     let jobs: Vec<_> = (0..if is_full_run() { 20 } else { 2 }).map(spawn).collect();
     let jobs: Vec<_> = jobs.into_iter().map(thread::spawn).collect();
     while !jobs.iter().all(thread::JoinHandle::is_finished) {

@@ -308,12 +308,27 @@ fn pull_request(user: &User) {
          +ALTER TABLE public.t OWNER TO \"a@b\";"
     );
     assert!(expiry()[..10] > first[..10], "an update renews the TTL");
+    let create = "sh -c 'psql \"$(lakebed connection-string acme/pr-7)\" -c \"create database new\"; psql \"$DATABASE_URL\" -c \"create schema s\"'";
+    let created = user.run(&format!(
+        "PR_PARENT=acme/main PR_DATABASE=new pull-request-branch update 7 {create}"
+    ));
+    assert!(created.contains("+CREATE SCHEMA s;"), "{created}");
+    // HTTP/2 has no Host header, and the gRPC port must check its counterpart.
+    let whoami = "curl -s --noproxy '*' --http2-prior-knowledge $(lakebed status --json | jq -r .controllers[0].address)/v1/whoami";
+    assert!(
+        user.run(&format!("{whoami} -H 'Host: rebound.example'"))
+            .contains("forbidden")
+    );
     for wrong in [
         "PR_PARENT=typo/main pull-request-branch delete 7",
         "pull-request-branch delete ''",
+        "PR_PARENT=acme/main PR_TTL=1M pull-request-branch update 7 true",
+        "PR_PARENT=acme/main PR_DATABASE=typo pull-request-branch update 7 true",
     ] {
         assert!(!user.shell("bash", wrong).status.success(), "{wrong}");
     }
+    let query = include_str!("../../../../crates/lakebed/src/client/diff/unreadable.sql");
+    assert!(include_str!("../../../../deploy/pull-request-branch").contains(query));
     user.run(&format!("{script} delete 7 && {script} delete 7"));
     assert_eq!(user.problem("branch show acme/pr-7")["code"], "not_found");
 }
