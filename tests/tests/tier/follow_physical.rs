@@ -3,7 +3,7 @@
 use std::process::Stdio;
 
 use lakebed_feed_job::{Job, JobStatus};
-use lakebed_pgtest::{Cluster, Stop, free_port, wait_until};
+use lakebed_pgtest::{Cluster, InitOptions, Installation, Stop, free_port, wait_until};
 use lakebed_proto::v1;
 use lakebed_tests::build_dir;
 use lakebed_tests::comparison::{Writer, compare};
@@ -152,13 +152,13 @@ async fn stale_feed(controller: String, url: String, epoch: u64) -> String {
 
 #[test]
 fn a_follower_survives_its_sources_failovers_and_is_promoted_without_loss() {
-    follows(None);
+    follows(None, Installation::default_15());
 }
 
 #[test]
 #[ignore = "a second run: run ./test --full"]
-fn a_follower_does_the_same_with_tls() {
-    follows(Some("require"));
+fn a_follower_does_the_same_with_tls_on_the_newest_postgres() {
+    follows(Some("require"), Installation::newest());
 }
 
 #[test]
@@ -199,9 +199,9 @@ fn a_failing_copy_ends_and_the_next_has_names_from_outside_the_backup() {
     assert!(rules.contains("host all app all reject"), "{rules}");
 }
 
-fn follows(tls: Option<&'static str>) {
+fn follows(tls: Option<&'static str>, postgres: Installation) {
     let mut a = Host {
-        server: Cluster::init(),
+        server: Cluster::init_with(&postgres, &InitOptions::default()),
         port: free_port(),
     };
     shell(
@@ -220,6 +220,7 @@ fn follows(tls: Option<&'static str>) {
         controller: "default_safekeepers = 1".to_owned(),
         flush_bytes: 32 << 20,
         tls,
+        postgres,
         ..Settings::default()
     };
     let mut cluster = Hosted(Deployment::start(settings, &["s1", "p101", "g1", "a1"]));

@@ -168,6 +168,8 @@ fn outputs(kind: &str, server: &Installation, port: u16) -> BTreeMap<String, Str
         "--host=127.0.0.1".to_owned(),
         "--user=postgres".to_owned(),
         "--dlpath=../regress".to_owned(),
+        // Some outputs show OIDs, or catalog rows in their physical order.
+        "--max-connections=1".to_owned(),
         format!("--port={port}"),
         format!("--schedule={}", schedule.display()),
         format!("--bindir={}", server.bin_dir.display()),
@@ -179,7 +181,12 @@ fn outputs(kind: &str, server: &Installation, port: u16) -> BTreeMap<String, Str
     let read = |file: fs::DirEntry| {
         let text = String::from_utf8_lossy(&fs::read(file.path()).unwrap()).into_owned();
         let name = file.file_name().to_string_lossy().into_owned();
-        (name, text.replace(output.path().to_str().unwrap(), ""))
+        let text = text.replace(output.path().to_str().unwrap(), "");
+        // The SQL of 15 does not expect EXPLAIN to count buffers.
+        let lines = text
+            .lines()
+            .filter(|line| !line.trim_start().starts_with("Buffers: "));
+        (name, lines.collect::<Vec<_>>().join("\n"))
     };
     files.map(|file| read(file.unwrap())).collect()
 }

@@ -269,9 +269,10 @@ fn wrong_effects(history: &History, recovered: &Cluster) {
 
 /// Record types that only special circumstances make.
 const RARE: &[(&str, &[&str])] = &[
-    ("CLOG", &["TRUNCATE"]),
+    ("CLOG", &["ZEROPAGE", "TRUNCATE"]),
     ("CommitTs", &["TRUNCATE"]),
     ("MultiXact", &["TRUNCATE_ID"]),
+    ("Transaction", &["INVALIDATION"]),
     ("Heap", &["TRUNCATE"]),
     ("Heap2", &["NEW_CID", "REWRITE"]),
     (
@@ -322,6 +323,29 @@ fn rare_records_are_verified() {
                 );
             }
         }
+    }
+}
+
+/// Postgres 19 has renumbered both.
+#[test]
+fn an_abandoned_record_and_an_assigned_lsn_are_verified() {
+    let mut primary = Cluster::init_with(&Installation::newest(), &InitOptions::default());
+    let base = primary.copy();
+    let wal = primary.data_dir().join("pg_wal");
+    primary.start(&SETTINGS);
+    primary.sql("SELECT pg_logical_emit_message(true, 'long', repeat('x', 20000000))");
+    let last = primary.sql("SELECT pg_walfile_name(pg_current_wal_insert_lsn())");
+    primary.stop(Stop::Crash);
+    fs::remove_file(wal.join(last.trim())).unwrap();
+    primary.start(&[&SETTINGS[..], &["wal_level=minimal", "max_wal_senders=0"]].concat());
+    primary.sql(
+        "BEGIN; CREATE TABLE t (n int PRIMARY KEY); INSERT INTO t SELECT generate_series(1, 9); ROLLBACK",
+    );
+    primary.stop(Stop::Clean);
+    let report = verified(&request(&base.data_dir(), &wal), &Native).unwrap();
+    assert_ok(&report);
+    for operation in ["OVERWRITE_CONTRECORD", "ASSIGN_LSN"] {
+        assert!(report.of("XLOG", operation).seen > 0, "no {operation}");
     }
 }
 
