@@ -56,6 +56,28 @@ async fn rules(target: BranchTarget, file: Option<&Path>, as_json: bool) -> anyh
     Ok(())
 }
 
+/// Warns if rules that a branch has brought from another server need TLS, and no gateway has it.
+pub async fn warn_of_tls_rules(client: &ClientArgs, branch: String) {
+    let needs_gateway = async {
+        let (client, branch) = (client.clone(), branch.clone());
+        let gateways = super::status::get(&mut super::controller(&client).await?.1)
+            .await?
+            .gateways;
+        let files = read(BranchTarget { branch, client }).await?.configuration.files;
+        let is_for_tls = |line: &str| line.split_whitespace().next() == Some("hostssl");
+        let has_rule = |content: &[u8]| String::from_utf8_lossy(content).lines().any(is_for_tls);
+        anyhow::Ok(!gateways.iter().any(|it| it.tls) && files.iter().any(|file| has_rule(&file.content)))
+    };
+    match needs_gateway.await {
+        Ok(false) => {}
+        Ok(true) => eprintln!(
+            "warning: the `hostssl` rules of its pg_hba.conf admit nobody, because no gateway has TLS. Start `lakebed up` with \
+             `--public HOST`, give the gateways of a cluster a certificate, or replace the rules with `lakebed config hba {branch} FILE`"
+        ),
+        Err(error) => eprintln!("warning: cannot check the access rules of {branch}: {error:#}"),
+    }
+}
+
 /// Isolates or activates a branch.
 pub async fn set_isolated(target: BranchTarget, isolated: bool, as_json: bool) -> anyhow::Result<()> {
     let (name, _) = change(&target, &[], &[], Some(isolated)).await?;

@@ -247,6 +247,8 @@ async fn create(args: NewFollowerArgs, as_json: bool) -> anyhow::Result<v1::Foll
         eprintln!("the source can be followed; nothing was changed");
     } else if !args.no_wait {
         response.follower = Some(wait::for_copy(target, 1).await?);
+        let v1::FollowerRef { tenant, branch } = reference(target)?;
+        super::config::warn_of_tls_rules(&target.client, format!("{tenant}/{branch}")).await;
         match during(
             "starting a trial branch",
             self::tasks(&target.client)

@@ -52,6 +52,7 @@ pub async fn run(command: TenantCommand, as_json: bool) -> anyhow::Result<()> {
                 safekeepers,
                 retention: Some(retention(Retention::USUAL, window, window_bytes)),
             };
+            let is_import = from.is_some();
             let (made, changes) = match from {
                 Some(from) => import::run(&address, &tenant, key, &from, &import).await?,
                 None => {
@@ -69,6 +70,8 @@ pub async fn run(command: TenantCommand, as_json: bool) -> anyhow::Result<()> {
             };
             if made.existed {
                 eprintln!("tenant {} existed before; nothing was imported", tenant.name);
+            } else if is_import {
+                super::config::warn_of_tls_rules(&client, format!("{}/{}", tenant.name, tenant.branch)).await;
             }
             match quiet && !as_json {
                 true => super::session::print_for_new(&client, &made.branch).await?,
