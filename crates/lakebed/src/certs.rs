@@ -84,6 +84,22 @@ pub fn check_host(host: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// As [`check_host`], for the name by which other hosts reach one.
+pub fn check_reachable_host(name: &str) -> anyhow::Result<()> {
+    check_host(name)?;
+    ensure!(!name.starts_with('*'), "`{name}` names no single host");
+    let address = name.parse::<IpAddr>().ok();
+    ensure!(
+        address.is_some() || !name.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.'),
+        "`{name}` is not a valid IP address"
+    );
+    ensure!(
+        address.is_none_or(|ip| !ip.is_unspecified()),
+        "other hosts cannot reach `{name}`"
+    );
+    Ok(())
+}
+
 pub fn run(args: &CertsArgs, as_json: bool) -> anyhow::Result<()> {
     let holders = args
         .holders
@@ -131,6 +147,19 @@ pub struct Issuer {
 impl Issuer {
     /// Uses or makes the CA in the subdirectory `ca`.
     pub fn open(parent: &Path, valid_for: Duration) -> anyhow::Result<Issuer> {
+        let is_new = !parent.join("ca").join(CA_FILE).exists();
+        let issuer = Issuer::open_on_host(parent, valid_for)?;
+        if is_new {
+            eprintln!(
+                "made a CA in {}; keep {CA_KEY_FILE} off the cluster's hosts",
+                issuer.directory.display()
+            );
+        }
+        Ok(issuer)
+    }
+
+    /// As [`Issuer::open`], for a CA that stays with its nodes.
+    pub fn open_on_host(parent: &Path, valid_for: Duration) -> anyhow::Result<Issuer> {
         let directory = parent.join("ca");
         let (ca, bundle) = open_ca(&directory)?;
         Ok(Issuer {
@@ -169,10 +198,6 @@ fn open_ca(directory: &Path) -> anyhow::Result<(Ca, String)> {
     if !key.exists() && !bundle.exists() {
         let ca = Ca::generate()?.export(CA_LIFETIME)?;
         write(directory, &[(CA_KEY_FILE, &ca.key), (CA_FILE, &ca.certificate)])?;
-        eprintln!(
-            "made a CA in {}; keep {CA_KEY_FILE} off the cluster's hosts",
-            directory.display()
-        );
     }
     let read =
         |path: &Path| fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()));

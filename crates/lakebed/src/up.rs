@@ -6,6 +6,7 @@ pub mod down;
 pub mod logs;
 mod main_branch;
 mod options;
+mod public;
 
 use std::io::IsTerminal;
 use std::net::Ipv4Addr;
@@ -19,8 +20,9 @@ use lakebed_agent::daemons::{
     wait_for_controllers,
 };
 use lakebed_agent::endpoints::Agent;
-use lakebed_agent::layout::{self, MoreNeeds, Needs, PASSWORD_VARIABLE, USUAL_PG_PORT, UpDirectory};
+use lakebed_agent::layout::{self, MoreNeeds, Needs, PASSWORD_VARIABLE, Public, USUAL_PG_PORT, UpDirectory};
 use lakebed_agent::{misplaced_objects, tenant};
+use lakebed_blobstore::BlobStore;
 use lakebed_fs::log_files;
 use lakebed_fs::owner::owner_of;
 use lakebed_pghost::{initdb, installed};
@@ -41,11 +43,16 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
         return detach::launch();
     }
     let mut launcher = args.detached.then(detach::Launcher::connect).transpose()?;
-    let host = args
-        .listen
-        .map_or(Ipv4Addr::LOCALHOST.into(), |address| address.ip());
-    let password = main_branch::password(host)?;
     let path = layout::directory(args.dir.as_deref())?;
+    let public = public::choose(&path, &args)?;
+    let host = public
+        .as_ref()
+        .map(Public::ip)
+        .or(args.listen.and_then(|it| it.ip));
+    let host = host.unwrap_or(Ipv4Addr::LOCALHOST.into());
+    let password = main_branch::password(Some(host).filter(|it| !it.is_loopback() && public.is_none()))?;
+    // Whether `main` has no port of its own.
+    let is_shared = args.listen.is_some() || public.is_some();
     let options = options::Options::merge(&path, &args)?;
     let ServerArgs {
         programs: ProgramArgs { pg_bin, run_as },
@@ -71,16 +78,18 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
             false => 1,
         },
         shards: args.shards,
-        pg_port: args
-            .pg_port
-            .unwrap_or(if args.listen.is_some() { 0 } else { USUAL_PG_PORT }),
-        gateway_port: args.listen.map(|address| address.port()).or(args.gateway_port),
+        pg_port: args.pg_port.unwrap_or(if is_shared { 0 } else { USUAL_PG_PORT }),
+        gateway_port: args.listen.map(|address| address.port).or(args.gateway_port),
         run_as: &run_as,
         owner,
     };
     let mut more = MoreNeeds::default();
     more.console_port = args.console_port;
     more.port_option = args.pg_port.is_none().then_some("--listen");
+    if let Some(url) = args.store.as_ref().filter(|_| layout::read(&path).is_err()) {
+        check_store(url).await.context("--store")?;
+    }
+    (more.store, more.public) = (args.store, public.clone());
     let directory = UpDirectory::take_with(path, &needs, &more)?;
     telemetry::init_in_file(logs::open_for_appending(&directory.log("supervisor"))?, "info")?;
     let shutdown = shutdown_on_signals()?;
@@ -115,6 +124,9 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
             );
         }
     }
+    if let Some(public) = &public {
+        public::secure(&directory, public)?;
+    }
     misplaced_objects::link(&directory.path)?;
     let daemons = Daemons::default();
     let mut told = Told::default();
@@ -132,20 +144,21 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
         max_computes: default_max_computes().get(),
         ..Default::default()
     };
-    let agent = Agent::new(
-        info,
-        Common {
-            controller: layout.controllers().join(","),
-            directory: directory.path.join("computes"),
-            logs: directory.logs(),
-            pg_bin,
-            run_as,
-            shim,
-            local_cache_bytes: options.local_cache,
-            encrypt_scratch: options.encrypt_scratch,
-            settings,
-        },
-    )?;
+    let common = Common {
+        controller: layout.controllers().join(","),
+        directory: directory.path.join("computes"),
+        logs: directory.logs(),
+        pg_bin,
+        run_as,
+        shim,
+        local_cache_bytes: options.local_cache,
+        encrypt_scratch: options.encrypt_scratch,
+        settings,
+    };
+    let agent = match layout.gateway_ports.filter(|_| public.is_some()) {
+        Some([port, _]) => public::agent(info, common, port)?,
+        None => Agent::new(info, common)?,
+    };
     if let Some(bytes) = options.kept_files {
         agent.limit_kept_files(bytes);
     }
@@ -173,12 +186,16 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
         start_daemons_retaining(&directory, &daemons, &told, wal_seconds).await?;
         wait_for_controllers(&layout).await?;
         let gateway = start_gateway_on(&directory, &daemons, &told, host).await?;
+        let gateway = public
+            .as_ref()
+            .map_or(gateway.to_string(), |it| it.address(gateway.port()));
         if options.lake {
             start_lake(&directory, &daemons, &told, &lake).await?;
         }
         tenant::ensure_with_key(&directory, &for_initdb, owner, key).await?;
         // It may be deleted once another branch was detached from it.
-        let Some(main) = tenant::find_first_branch(&layout.controller()).await? else {
+        let main = tenant::find_first_branch(&layout.controller()).await?;
+        let Some(main) = main.filter(|main| public.is_none() || !main.endpoint.is_empty()) else {
             warn_of_password();
             return anyhow::Ok((None, gateway));
         };
@@ -186,16 +203,16 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
         let connection = if is_direct {
             match main_branch::start_direct(&agent, directory.postgres.port).await {
                 Err(error) if error.is::<main_branch::AtLimit>() => {
-                    main_branch::start_endpoint(&agent, &layout, &main.endpoint, gateway).await
+                    main_branch::start_endpoint(&agent, &layout, &main.endpoint, &gateway).await
                 }
                 started => started,
             }
         } else {
             // Earlier releases printed this port, and applications have stored it.
-            if args.listen.is_none() {
+            if !is_shared {
                 start_main_gateway(&directory, &daemons, &told, &main.endpoint).await?;
             }
-            main_branch::start_endpoint(&agent, &layout, &main.endpoint, gateway).await
+            main_branch::start_endpoint(&agent, &layout, &main.endpoint, &gateway).await
         };
         if let Some(error) = connection
             .as_ref()
@@ -212,6 +229,7 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
             directory.note_started();
             eprintln!("the tier stays up for the repair; afterwards run {start}");
             warn_of_password();
+            detach::notify_service_manager();
             if let Some(launcher) = launcher.take() {
                 launcher.release(&directory.log("up"), 1)?;
             }
@@ -220,7 +238,7 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
         let mut connection = connection?;
         // Existing programs keep the released string, because `options` in a string makes libpq ignore PGOPTIONS.
         let is_for_program = as_json || !(args.detached || std::io::stdout().is_terminal());
-        if is_for_program && !crate::output::is_api() && !is_direct && args.listen.is_none() {
+        if is_for_program && !crate::output::is_api() && !is_direct && !is_shared {
             connection = format!(
                 "postgresql://postgres@127.0.0.1:{}/postgres",
                 directory.postgres.port
@@ -240,11 +258,12 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
     };
     if let Ok(Some((connection, gateway))) = &result {
         directory.note_started();
+        let api = layout.api_of(public.as_ref());
         if as_json {
             let tier = format!("lakebed://{}/{}", layout.controllers().join(","), tenant::TENANT);
             println!(
                 "{}",
-                json!({ "connection": connection, "tier": tier, "dir": directory.path, "api": layout.api(), "gateway": gateway })
+                json!({ "connection": connection, "tier": tier, "dir": directory.path, "api": api, "gateway": gateway })
             );
         } else if let Some(connection) = connection {
             println!("connection: {connection}");
@@ -253,9 +272,13 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
             );
         }
         eprintln!("data: {}", directory.path.display());
-        if let Some(api) = layout.api() {
+        if let Some(api) = api {
             eprintln!("console: {api}/console/");
         }
+        if let Some(public) = &public {
+            public::describe(&directory.path, public);
+        }
+        detach::notify_service_manager();
         if connection.is_none() {
             eprintln!(
                 "there is no branch {}; `lakebed status` shows the connection strings of the others",
@@ -277,4 +300,9 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
     daemons.stop().await;
     service.cancel();
     result.map(|_| ())
+}
+
+/// A directory keeps its store for good, so a mistyped one must fail before that.
+async fn check_store(url: &str) -> anyhow::Result<()> {
+    Ok(BlobStore::open(url)?.probe().await?)
 }

@@ -5,6 +5,7 @@ mod controllers;
 mod daily;
 mod diff;
 mod input;
+mod public;
 mod repair;
 
 use std::fs::{self, File};

@@ -1,6 +1,6 @@
 //! Arguments of `lakebed up`, `down` and `logs`. The usage text of `./run` lists the options of `up` too.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use clap::Args;
@@ -21,11 +21,26 @@ pub struct UpArgs {
     pub detached: bool,
     /// Address that serves all branches. Default: 127.0.0.1 and the previous port, at first 56432.
     ///
-    /// An address other than loopback needs a password for `main` in LAKEBED_PASSWORD, and then admits no client without one.
+    /// Without --public, an address other than loopback needs a password for `main` in LAKEBED_PASSWORD, and then admits no client without one.
     #[arg(long, value_parser = address, value_name = "[IP:]PORT", conflicts_with_all = ["pg_port", "gateway_port"])]
-    pub listen: Option<SocketAddr>,
-    /// Loopback port of the web console and HTTP API. Default: the previous one; at first 56480, or a free one with --listen or
-    /// another --pg-port.
+    pub listen: Option<Listen>,
+    /// Serve other hosts, which know this one by this DNS name or IP address. Later starts reuse it, until `--public none`.
+    ///
+    /// The gateway, console and HTTP API then listen on all addresses, or that of --listen, and require TLS and a password or token.
+    #[arg(long, value_name = "HOST", conflicts_with = "pg_port")]
+    pub public: Option<String>,
+    /// Certificate for the host of --public, with its chain, in PEM. It is reloaded when it changes. Default: one from the
+    /// directory's own CA.
+    #[arg(long, value_name = "FILE", requires_all = ["public", "tls_key"])]
+    pub tls_certificate: Option<PathBuf>,
+    /// Private key of --tls-certificate, in PEM.
+    #[arg(long, value_name = "FILE", requires = "tls_certificate")]
+    pub tls_key: Option<PathBuf>,
+    /// Keep layers, WAL and the controller's backup in this bucket: s3://, gs:// or az://. Fixed at the first start.
+    #[arg(long, value_name = "URL")]
+    pub store: Option<String>,
+    /// Port of the web console and HTTP API. Default: the previous one; at first 56480, or without --public a free one if there is
+    /// --listen or another --pg-port.
     #[arg(long, value_name = "PORT")]
     pub console_port: Option<u16>,
     /// Keep the Postgres of `main` running on this port, and print a connection string that bypasses the gateway.
@@ -95,10 +110,17 @@ pub struct LogsArgs {
     pub given: Given,
 }
 
-fn address(text: &str) -> Result<SocketAddr, &'static str> {
-    let local = text.parse::<u16>().map(|port| (Ipv4Addr::LOCALHOST, port).into());
-    local
-        .or_else(|_| text.parse())
+#[derive(Clone, Copy, Debug)]
+pub struct Listen {
+    pub ip: Option<IpAddr>,
+    pub port: u16,
+}
+
+fn address(text: &str) -> Result<Listen, &'static str> {
+    let whole = text.parse().map(|it: SocketAddr| (Some(it.ip()), it.port()));
+    whole
+        .or_else(|_| text.parse().map(|port| (None, port)))
+        .map(|(ip, port)| Listen { ip, port })
         .map_err(|_| "expected a port, or an IP address and a port such as 0.0.0.0:5432")
 }
 

@@ -28,6 +28,7 @@ async fn supervisor(args: &ClientArgs) -> anyhow::Result<SupervisorClient<Channe
     }
     let directory = layout::directory(args.dir.as_deref())?;
     let address = layout::read_for_client(&directory)?.supervisor();
+    super::install_local_credentials(args, &directory)?;
     let channel = connect(&address).await;
     let channel = channel.with_context(|| {
         format!(
@@ -50,6 +51,11 @@ pub async fn run(command: ComputeCommand, as_json: bool) -> anyhow::Result<()> {
             read_only,
             client,
         } => {
+            if super::local_public(&client)?.is_some() {
+                bail!(
+                    "a compute's own port would ask for no password; on a public tier, use `lakebed connection-string {branch}`"
+                );
+            }
             let at = point::optional(at.as_deref())?;
             check_exists(&branch, &client).await?;
             let read_only = read_only || at.is_some();

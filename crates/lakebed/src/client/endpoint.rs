@@ -187,7 +187,12 @@ async fn hand_over(client: &ClientArgs, request: v1::HandOverRequest, as_json: b
 pub(super) fn with_gateway(mut endpoint: v1::EndpointInfo, client: &ClientArgs) -> v1::EndpointInfo {
     if endpoint.gateway.is_none() && client.connect.is_none() {
         let layout = layout::directory(client.dir.as_deref()).and_then(|directory| layout::read(&directory));
-        let address = layout.ok().and_then(|layout| layout.gateway());
+        let address = layout
+            .ok()
+            .and_then(|layout| match super::local_public(client).ok()? {
+                Some(public) => Some(public.address(layout.gateway_ports?[0])),
+                None => layout.gateway(),
+            });
         endpoint.gateway = address.map(|public_address| v1::GatewayInfo {
             public_address,
             ..Default::default()

@@ -42,9 +42,11 @@ pub mod token;
 mod upgrade;
 pub mod usage;
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
-use lakebed_agent::layout;
+use anyhow::Context;
+use lakebed_agent::layout::{self, Public};
 use lakebed_agent::tenant as tenant_of_up;
 use lakebed_control_client::controller::Client;
 use lakebed_control_client::controllers::Controllers;
@@ -99,11 +101,38 @@ pub fn addresses(args: &ClientArgs) -> anyhow::Result<(Vec<String>, Option<Strin
             Ok((connection.controllers, connection.tenant))
         }
         None => {
-            let layout = layout::read_for_client(&layout::directory(args.dir.as_deref())?)
-                .map_err(|error| failure(Code::Unavailable, error))?;
+            let directory = layout::directory(args.dir.as_deref())?;
+            let layout =
+                layout::read_for_client(&directory).map_err(|error| failure(Code::Unavailable, error))?;
+            install_local_credentials(args, &directory)?;
             Ok((layout.controllers(), Some(tenant_of_up::TENANT.to_owned())))
         }
     }
+}
+
+/// How other hosts reach the selected tier, if that is one of `lakebed up --public`.
+fn local_public(args: &ClientArgs) -> anyhow::Result<Option<Public>> {
+    match args.connect {
+        Some(_) => Ok(None),
+        None => Public::read(&layout::directory(args.dir.as_deref())?),
+    }
+}
+
+/// The owner of a public tier's directory is its admin. Others need a token, and the directory has the CA for that.
+fn install_local_credentials(args: &ClientArgs, directory: &Path) -> anyhow::Result<()> {
+    if Security::installed().is_some() || Public::read(directory)?.is_none() {
+        return Ok(());
+    }
+    let own = match std::env::var_os("LAKEBED_TOKEN") {
+        Some(_) => directory.to_owned(),
+        None => Public::credentials(directory).join("admin"),
+    };
+    let args = ClientArgs {
+        credentials: args.credentials.clone().or(Some(own)),
+        ..Default::default()
+    };
+    install_credentials(&args)
+        .context("this tier is public: run the command as the user of `lakebed up`, or set LAKEBED_TOKEN")
 }
 
 fn install_credentials(args: &ClientArgs) -> anyhow::Result<()> {

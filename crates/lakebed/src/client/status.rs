@@ -74,7 +74,8 @@ pub async fn run(args: ClientArgs, as_json: bool) -> anyhow::Result<()> {
     let (mut computes, mut api) = (Vec::new(), None);
     if args.connect.is_none() {
         computes = compute::list(&args).await?;
-        api = layout::read(&layout::directory(args.dir.as_deref())?)?.api();
+        api = layout::read(&layout::directory(args.dir.as_deref())?)?
+            .api_of(super::local_public(&args)?.as_ref());
     }
     // Stopped ones keep their ports, even when their branch is gone.
     computes.retain(|compute| compute.state() != ComputeState::Stopped);

@@ -1,5 +1,6 @@
 //! `lakebed token`.
 
+use lakebed_agent::layout;
 use lakebed_control_client::tokens::create_with_notices;
 use lakebed_controller::http::shapes;
 use lakebed_input::rfc3339;
@@ -122,8 +123,13 @@ pub async fn run(command: TokenCommand, as_json: bool) -> anyhow::Result<()> {
 
 /// Where a token's holder reaches the controllers, and the CA of their certificates unless it is a public one.
 fn address_and_ca(client: &ClientArgs) -> Option<(String, Option<String>)> {
-    let controllers = super::addresses(client).ok()?.0.join(",");
-    let ca = Security::installed().map(|it| String::from_utf8_lossy(&it.ca_bundle()).into_owned());
+    let mut controllers = super::addresses(client).ok()?.0.join(",");
+    let mut ca = Security::installed().map(|it| String::from_utf8_lossy(&it.ca_bundle()).into_owned());
+    if let Some(public) = super::local_public(client).ok()? {
+        let layout = layout::read(&layout::directory(client.dir.as_deref()).ok()?).ok()?;
+        controllers = public.address(*layout.admin_ports.first()?);
+        ca.take_if(|_| public.certificate.is_some());
+    }
     Some((format!("lakebed://{controllers}"), ca))
 }
 

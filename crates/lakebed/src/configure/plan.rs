@@ -9,7 +9,7 @@ use lakebed_blobstore::{BlobStore, Limits};
 use lakebed_placement::Name;
 use toml::{Table, toml};
 
-use crate::certs::check_host;
+use crate::certs::{check_host, check_reachable_host};
 
 const CONTROLLERS: usize = 3;
 /// Safekeepers have the node IDs up to this, and pageservers those above.
@@ -35,16 +35,9 @@ impl Host {
         let (name, zone) = text
             .split_once('=')
             .map_or((text, None), |(name, zone)| (name, Some(zone)));
-        check_host(name)?;
-        ensure!(!name.starts_with('*'), "`{name}` names no single host");
-        let address = name.parse::<IpAddr>().ok();
+        check_reachable_host(name)?;
         ensure!(
-            address.is_some() || !name.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.'),
-            "`{name}` is not a valid IP address"
-        );
-        ensure!(
-            !name.eq_ignore_ascii_case("localhost")
-                && address.is_none_or(|ip| !ip.is_loopback() && !ip.is_unspecified()),
+            !name.eq_ignore_ascii_case("localhost") && !name.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()),
             "the other hosts cannot reach `{name}`"
         );
         if let Some(zone) = zone {

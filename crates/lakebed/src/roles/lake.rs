@@ -7,7 +7,7 @@ use std::process::Command;
 
 use anyhow::Context;
 use clap::Args;
-use lakebed_agent::layout::{self, Layout};
+use lakebed_agent::layout::{self, Layout, Public};
 use serde_json::{Value, json};
 
 const PROGRAM: &str = "lakebed-lake";
@@ -35,7 +35,11 @@ pub fn serve(args: ServeArgs) -> anyhow::Result<()> {
         Some(config) => config,
         None => {
             let directory = layout::directory(args.dir.as_deref())?;
-            let text = toml::to_string(&local_config(&directory, &layout::read_for_client(&directory)?))?;
+            let mut config = local_config(&directory, &layout::read_for_client(&directory)?);
+            if Public::read(&directory)?.is_some() {
+                config["node"]["credentials"] = json!(Public::credentials(&directory).join("lake"));
+            }
+            let text = toml::to_string(&config)?;
             // `lake.toml` belongs to the worker of `lakebed up --lake`.
             let path = directory.join("config/lake-serve.toml");
             std::fs::write(&path, text).with_context(|| {

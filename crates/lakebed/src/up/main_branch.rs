@@ -1,7 +1,7 @@
 //! The first start of `main`, and its password.
 
 use std::env::VarError;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -28,14 +28,16 @@ const STEP: &str = "starting Postgres on branch main";
 #[error("{BRANCH} cannot start now: {0}. After `lakebed branch protect {BRANCH}`, it starts at any limit")]
 pub struct AtLimit(String);
 
-/// The password in the environment, which is required if other hosts can reach `host`.
-pub fn password(host: IpAddr) -> anyhow::Result<Option<String>> {
+/// The password in the environment, which is required if there is an address that is `exposed` without TLS.
+pub fn password(exposed: Option<IpAddr>) -> anyhow::Result<Option<String>> {
     match std::env::var(PASSWORD_VARIABLE) {
         Ok(password) if (1..=MAX_PASSWORD_BYTES).contains(&password.len()) => Ok(Some(password)),
-        Err(VarError::NotPresent) if host.is_loopback() => Ok(None),
-        Err(VarError::NotPresent) => {
-            bail!("other hosts can reach {host}: set a password in {PASSWORD_VARIABLE}")
-        }
+        Err(VarError::NotPresent) => match exposed {
+            Some(host) => {
+                bail!("other hosts can reach {host}: set a password in {PASSWORD_VARIABLE}, or use --public")
+            }
+            None => Ok(None),
+        },
         _ => bail!("{PASSWORD_VARIABLE} must have 1 to {MAX_PASSWORD_BYTES} bytes of UTF-8"),
     }
 }
@@ -56,7 +58,7 @@ pub async fn start_endpoint(
     agent: &Agent,
     layout: &Layout,
     name: &str,
-    gateway: SocketAddr,
+    gateway: &str,
 ) -> anyhow::Result<String> {
     let (step, deadline) = (Step::begin(STEP), Instant::now() + READY_TIMEOUT);
     while let Some(trouble) = agent.trouble() {
@@ -87,7 +89,7 @@ pub async fn start_endpoint(
     }
     // The leader may not have heard from the gateway yet.
     info.gateway = Some(v1::GatewayInfo {
-        public_address: gateway.to_string(),
+        public_address: gateway.to_owned(),
         ..Default::default()
     });
     crate::portable::connection_string(&info, Login::admin(&info))

@@ -26,7 +26,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-pub use self::files::{CA_FILE, CERTIFICATE_FILE, KEY_FILE, TOKEN_FILE, first_expiry};
+pub use self::files::{
+    CA_FILE, CERTIFICATE_FILE, KEY_FILE, PUBLIC_FILES, TOKEN_FILE, check_public_certificate, first_expiry,
+};
 use self::files::{Configs, Files};
 use crate::connect::CONNECT_TIMEOUT;
 use crate::listener::Protocol;
@@ -367,7 +369,7 @@ impl Security {
                 },
             );
         }
-        let config = self.configs().server(protocol);
+        let config = self.configs().server(protocol, tcp.local_addr()?.ip());
         let mut tls = TlsAcceptor::from(config).accept(Tcp::new(tcp)).await?;
         let mut hello = Hello::default();
         if tls.get_ref().1.alpn_protocol() == Some(ALPN) {

@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
@@ -32,6 +33,17 @@ const AGAIN: Duration = Duration::from_secs(1);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_OUTPUT_BYTES: u64 = 64 << 20;
 const MAX_LOG_BYTES: u64 = 1 << 20;
+
+/// The variables that a compute still gets after [`hide_environment_from_computes`], by their beginning.
+const HARMLESS_VARIABLES: [&str; 8] = [
+    "PATH", "LANG", "LC_", "LOCPATH", "LD_", "TZ", "TMPDIR", "LAKEBED_",
+];
+static HIDES_ENVIRONMENT: AtomicBool = AtomicBool::new(false);
+
+/// For a process that holds the secrets of other roles, such as a bucket's: a superuser can read its compute's environment.
+pub fn hide_environment_from_computes() {
+    HIDES_ENVIRONMENT.store(true, Ordering::SeqCst);
+}
 
 /// What a role says when it serves.
 #[derive(Clone, Debug, Deserialize)]
@@ -95,6 +107,13 @@ impl Recipe {
             Path::new("/proc/self/exe")
         });
         command.arg0(&program);
+        if HIDES_ENVIRONMENT.load(Ordering::SeqCst)
+            && self.arguments.first().is_some_and(|it| it == "compute")
+        {
+            let is_harmless = |name: &str| HARMLESS_VARIABLES.iter().any(|it| name.starts_with(it));
+            let kept = std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_harmless));
+            command.env_clear().envs(kept).env_remove("LAKEBED_TOKEN");
+        }
         command
             .envs(self.environment.iter().cloned())
             .env_remove(crate::layout::PASSWORD_VARIABLE)

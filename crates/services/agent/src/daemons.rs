@@ -10,13 +10,14 @@ use lakebed_admin::telemetry::FILTER_VARIABLE;
 use lakebed_control_client::controller::{connect_any, told};
 use lakebed_placement::records::lake::WRAPPING_KEY_VARIABLE;
 use lakebed_proto::v1;
+use lakebed_transport::security::{CERTIFICATE_FILE, KEY_FILE};
 use serde_json::{Map, Value, json};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::Code;
 
 use crate::child::Recipe;
-use crate::layout::{Layout, UpDirectory, local};
+use crate::layout::{Layout, Public, UpDirectory, local};
 use crate::progress::Step;
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -120,7 +121,11 @@ pub async fn start_daemons_retaining(
         node
     };
     let (store, addresses) = (directory.store(), layout.controllers());
-    let admins = [next_admin()?]
+    let mut api = next_admin()?;
+    if let Some(public) = directory.public() {
+        api = SocketAddr::new(public.ip(), layout.admin_ports[0]).to_string();
+    }
+    let admins = [api]
         .into_iter()
         .chain(layout.more_controllers.iter().map(|[_, admin]| local(*admin)));
     let mut controllers = Vec::new();
@@ -225,15 +230,23 @@ pub async fn start_gateway_on(
         IpAddr::V6(Ipv6Addr::UNSPECIFIED) => SocketAddr::from((Ipv6Addr::LOCALHOST, port)),
         _ => SocketAddr::new(host, port),
     };
-    let config = json!({
+    let mut config = json!({
         "node": { "controllers": directory.layout.controllers(), "advertise": public },
         "gateway": {
             "listen": SocketAddr::new(host, port),
             "admin_listen": local(admin),
             // A container's port forwarder can make remote clients look local.
-            "trust_loopback": host.is_loopback(),
+            "trust_loopback": host.is_loopback() && directory.public().is_none(),
         },
     });
+    if let Some(public) = directory.public() {
+        let own = [CERTIFICATE_FILE, KEY_FILE]
+            .map(|it| Public::credentials(&directory.path).join("gateway").join(it));
+        let [certificate, key] = public.certificate.as_ref().unwrap_or(&own);
+        let gateway = &mut config["gateway"];
+        (gateway["tls_certificate"], gateway["tls_key"]) = (json!(certificate), json!(key));
+        (gateway["public_address"], gateway["require_tls"]) = (json!(public.address(port)), json!(true));
+    }
     let recipe = recipe((directory, told), "gateway", "gateway", &config)?;
     daemons.gateway.start(vec![recipe]).await?;
     Ok(public)
@@ -343,7 +356,9 @@ fn recipe(
 ) -> anyhow::Result<Recipe> {
     let path = directory.config(name);
     let mut config = config.clone();
-    if let Some(credentials) = &told.credentials {
+    if directory.public().is_some() {
+        config["node"]["credentials"] = json!(Public::credentials(&directory.path).join(role));
+    } else if let Some(credentials) = &told.credentials {
         config["node"]["credentials"] = json!(credentials.join(role));
         config["node"]["tls"] = json!("prefer");
     }

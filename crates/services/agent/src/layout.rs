@@ -4,6 +4,8 @@
 //! |---|---|
 //! | `lakebed.json` | format, ports, numbers of nodes: a port changes only if it is in use at a start |
 //! | `options.json` | the options that later starts reuse |
+//! | `store` | URL of the bucket, if that takes the place of `objects/` |
+//! | `public.json`, `pki/`, `ca.crt` | how other hosts reach it; its CA and certificates; what clients trust |
 //! | `lock` | held while it runs |
 //! | `config/` | TOML file of each role, written at each start, and the socket for `lakebed down` |
 //! | `controller/`, `controller-N/`, `safekeeper-N/`, `pageserver-N/`, `objects/` | their data |
@@ -13,6 +15,7 @@
 //! | `log/` | standard error of each process, in two files at most |
 
 mod origin;
+mod public;
 
 use std::fs::{self, File, TryLockError};
 use std::io::ErrorKind;
@@ -30,10 +33,12 @@ use serde::{Deserialize, Serialize};
 use super::ports::{Reservation, has_listener, reserve_all};
 use super::tenant::BRANCH;
 use origin::Origin;
+pub use public::Public;
 
 /// Newest format of the directory that this version knows.
-/// 2 has more than one controller; a directory with one stays at 1.
-const FORMAT: u32 = 2;
+/// 2 has more than one controller, and 3 a bucket; a directory stays at the lowest that it can.
+const FORMAT: u32 = 3;
+const STORE_FILE: &str = "store";
 /// The port at which clients reach `main` without naming its endpoint.
 pub const USUAL_PG_PORT: u16 = 55432;
 /// Away from the ports that follow [`USUAL_PG_PORT`], which people give to further computes.
@@ -81,6 +86,8 @@ pub struct UpDirectory {
     _ports: Vec<Reservation>,
     _lock: File,
     origin: Option<Origin>,
+    bucket: Option<String>,
+    public: Option<Public>,
 }
 
 /// Requirements for an [`UpDirectory`].
@@ -110,6 +117,10 @@ pub struct MoreNeeds {
     pub console_port: Option<u16>,
     /// The option that errors recommend for a busy Postgres or gateway port, if not their own.
     pub port_option: Option<&'static str>,
+    /// URL of the object store; none for the one that it had, or else its own `objects/`.
+    pub store: Option<String>,
+    /// How other hosts reach it from now on.
+    pub public: Option<Public>,
 }
 
 /// Where `lakebed up` keeps everything without `--dir`.
@@ -203,7 +214,13 @@ impl UpDirectory {
 
     /// URL of its object storage.
     pub fn store(&self) -> String {
-        lakebed_blobstore::file_address::of_directory(&self.path.join("objects"))
+        let own = || lakebed_blobstore::file_address::of_directory(&self.path.join("objects"));
+        self.bucket.clone().unwrap_or_else(own)
+    }
+
+    /// How other hosts reach it.
+    pub fn public(&self) -> Option<&Public> {
+        self.public.as_ref()
     }
 
     /// Locks the directory and reserves its ports; creates it at the first start. Later starts may add nodes.
@@ -228,6 +245,7 @@ impl UpDirectory {
         check_compute_directory(&path.join("computes").join(BRANCH), socket_port)?;
         permissions::check_reachable(&path, needs.run_as, needs.owner)?;
         let file = path.join("lakebed.json");
+        let is_ignorable = |entry| is_ignorable(entry, more.store.is_some());
         if !file.exists() && fs::read_dir(&path).is_ok_and(|mut entries| !entries.all(is_ignorable)) {
             bail!(
                 "{shown} is not empty and was not created by `lakebed up`: choose another directory with --dir"
@@ -251,20 +269,23 @@ impl UpDirectory {
         wait_for_orphans(&path.join("computes"));
         let postgres = Reservation::exactly(needs.pg_port, more.port_option.unwrap_or("--pg-port"))?;
         let mut layout = stored.clone().unwrap_or_else(|| Layout::new(needs.shards.into()));
+        let bucket = settle_bucket(&path, stored.as_ref(), more.store.as_deref())?;
+        if bucket.is_some() {
+            layout.format = FORMAT;
+        }
         let origin = Origin::leave(&path, &mut layout)?;
         layout.grow(needs.safekeepers.into());
         while layout.controllers().len() < needs.controllers.into() {
             layout.more_controllers.push([0; 2]);
-            layout.format = FORMAT;
+            layout.format = layout.format.max(2);
         }
         // Only one tier can have the usual Postgres port, so only that one competes for the usual gateway port.
-        let usual = if needs.pg_port == USUAL_PG_PORT {
-            USUAL_GATEWAY_PORT
-        } else {
-            0
-        };
+        let is_public = more.public.is_some();
+        let is_usual = needs.pg_port == USUAL_PG_PORT || is_public;
+        let usual = if is_usual { USUAL_GATEWAY_PORT } else { 0 };
         let [gateway, _] = layout.gateway_ports.get_or_insert([usual, 0]);
-        if let Some(port) = needs.gateway_port {
+        // Other hosts would not learn of another port.
+        if let Some(port) = needs.gateway_port.or(is_public.then_some(*gateway)) {
             anyhow::ensure!(port != postgres.port, "--gateway-port and --pg-port must differ");
             *gateway = Reservation::exactly(port, more.port_option.unwrap_or("--gateway-port"))?.port;
         }
@@ -273,19 +294,21 @@ impl UpDirectory {
             .admin_ports
             .first_mut()
             .context("lakebed.json: too few admin ports")?;
-        if let Some(port) = more.console_port {
+        if stored.is_none() && is_usual {
+            *console = USUAL_CONSOLE_PORT;
+        }
+        if let Some(port) = more.console_port.or(is_public.then_some(*console)) {
             *console = Reservation::exactly(port, "--console-port")?.port;
             anyhow::ensure!(
                 !taken.contains(console),
                 "--console-port: port {port} is for Postgres clients"
             );
-        } else if stored.is_none() && needs.pg_port == USUAL_PG_PORT {
-            *console = USUAL_CONSOLE_PORT;
         }
         let ports = reserve_all(layout.ports_mut(), postgres.port)?;
         if stored.as_ref() != Some(&layout) {
             store(&path, &layout).with_context(|| format!("cannot write {}", file.display()))?;
         }
+        Public::store(more.public.as_ref(), &path)?;
         // The daemons protect their own data directories and the object store.
         for name in ["config", "log"] {
             fs::create_dir_all(path.join(name)).with_context(|| format!("cannot create {shown}/{name}"))?;
@@ -307,6 +330,8 @@ impl UpDirectory {
             _ports: ports,
             _lock: lock,
             origin,
+            bucket,
+            public: more.public.clone(),
         })
     }
 
@@ -324,6 +349,37 @@ impl UpDirectory {
     pub fn logs(&self) -> PathBuf {
         self.path.join("log")
     }
+}
+
+/// The directory's bucket. Only its first start can choose one, because the objects would not follow.
+fn settle_bucket(
+    path: &Path,
+    stored: Option<&Layout>,
+    given: Option<&str>,
+) -> anyhow::Result<Option<String>> {
+    let file = path.join(STORE_FILE);
+    let known = match (stored, given) {
+        (Some(layout), _) if layout.format == FORMAT => {
+            let text =
+                fs::read_to_string(&file).with_context(|| format!("cannot read {}", file.display()))?;
+            text.trim().to_owned()
+        }
+        (_, None) => return Ok(None),
+        (Some(_), Some(_)) => bail!(
+            "{} has its objects in `objects/`, and --store applies only to a new directory",
+            path.display()
+        ),
+        (None, Some(url)) => {
+            atomic::replace_with_mode(&file, format!("{url}\n").as_bytes(), 0o600)?;
+            url.to_owned()
+        }
+    };
+    anyhow::ensure!(
+        given.is_none_or(|url| url == known),
+        "this directory has its objects in {known}: remove --store, or edit {} if they have moved",
+        file.display()
+    );
+    Ok(Some(known))
 }
 
 /// Root would leave private files in another user's tier, which that user could then no longer start.
@@ -361,11 +417,15 @@ fn wait_for_orphans(computes: &Path) {
     }
 }
 
-/// Left by an interrupted first start, present on any new file system, or an object store to recover from and its key.
-fn is_ignorable(entry: std::io::Result<fs::DirEntry>) -> bool {
+/// Left by an interrupted first start, present on any new file system, or an object store to recover from and its keys.
+fn is_ignorable(entry: std::io::Result<fs::DirEntry>, has_bucket: bool) -> bool {
     entry.is_ok_and(|entry| match entry.file_name().to_str() {
         Some("lock" | "lakebed.json.new" | "lost+found") => true,
-        Some("objects" | "mask.key") => entry.path().with_file_name("objects").join("control").is_dir(),
+        Some("mask.key" | "pki" | STORE_FILE | "store.new") if has_bucket => true,
+        Some("objects") if has_bucket => false,
+        Some("objects" | "mask.key" | "pki") => {
+            entry.path().with_file_name("objects").join("control").is_dir()
+        }
         _ => false,
     })
 }
@@ -379,6 +439,14 @@ impl Layout {
             .chain(more)
             .map(local)
             .collect()
+    }
+
+    /// As [`Layout::api`], for the clients of a tier that may be public.
+    pub fn api_of(&self, public: Option<&Public>) -> Option<String> {
+        match public {
+            Some(public) => Some(format!("https://{}", public.address(*self.admin_ports.first()?))),
+            None => self.api(),
+        }
     }
 
     /// URL of the first controller's HTTP API.
@@ -482,6 +550,39 @@ mod tests {
         assert!(error.contains("as that user"), "{error}");
         check_owner(file.path(), Some((owner, 0))).unwrap();
         check_owner(file.path(), None).unwrap();
+    }
+
+    #[test]
+    fn only_the_first_start_chooses_a_bucket() {
+        let home = tempfile::tempdir().unwrap();
+        let take = |name: &str, store: Option<&str>| {
+            let more = MoreNeeds {
+                store: store.map(str::to_owned),
+                ..MoreNeeds::default()
+            };
+            let taken = UpDirectory::take_with(home.path().join(name), &Needs::default(), &more);
+            taken
+                .map(|it| (it.layout.format, it.store()))
+                .map_err(|error| error.to_string())
+        };
+        let chosen = Ok((3, "s3://b/p".to_owned()));
+        assert_eq!(
+            [take("a", Some("s3://b/p")), take("a", None)],
+            [chosen.clone(), chosen]
+        );
+        assert_eq!(
+            fs::read_to_string(home.path().join("a/store")).unwrap(),
+            "s3://b/p\n"
+        );
+        assert!(take("a", Some("s3://b/q")).unwrap_err().contains("s3://b/p"));
+        fs::remove_file(home.path().join("a/store")).unwrap();
+        assert!(take("a", None).unwrap_err().contains("cannot read"));
+        assert_eq!(take("b", None).unwrap().0, 1);
+        assert!(
+            take("b", Some("s3://b/p"))
+                .unwrap_err()
+                .contains("only to a new directory")
+        );
     }
 
     #[test]

@@ -31,6 +31,7 @@ mod tasks;
 pub mod tenant;
 
 pub use binaries::remembered_binaries;
+pub use child::hide_environment_from_computes;
 pub use programs::ProgramArgs;
 
 /// Nothing panics half-way through a change of the guarded values.

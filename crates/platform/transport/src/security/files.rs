@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io::{ErrorKind, Read};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -13,7 +14,8 @@ use rustls::client::{Resumption, WebPkiServerVerifier};
 use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use rustls::server::WebPkiClientVerifier;
+use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::TLS13;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 
@@ -28,6 +30,8 @@ pub const CERTIFICATE_FILE: &str = "tls.crt";
 pub const KEY_FILE: &str = "tls.key";
 /// A client's token.
 pub const TOKEN_FILE: &str = "token";
+/// Optional: the certificate and key that HTTP clients get instead, unless they connect to 127.0.0.1 or ::1.
+pub const PUBLIC_FILES: [&str; 2] = ["public.crt", "public.key"];
 
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
@@ -38,6 +42,7 @@ pub(super) struct Files {
     certificate: Option<Vec<u8>>,
     key: Option<Vec<u8>>,
     token: Option<Vec<u8>>,
+    public: Option<(Vec<u8>, Vec<u8>)>,
 }
 
 pub(super) struct Configs {
@@ -48,6 +53,7 @@ pub(super) struct Configs {
     verifier: Arc<WebPkiServerVerifier>,
     /// For nodes and for HTTP.
     servers: Option<[Arc<ServerConfig>; 2]>,
+    public: Option<Arc<ServerConfig>>,
 }
 
 impl Files {
@@ -70,6 +76,7 @@ impl Files {
             certificate: read(CERTIFICATE_FILE)?,
             key: read(KEY_FILE)?,
             token: read(TOKEN_FILE)?,
+            public: read(PUBLIC_FILES[0])?.zip(read(PUBLIC_FILES[1])?),
         })
     }
 
@@ -141,7 +148,14 @@ impl Files {
             .as_deref()
             .map(|bytes| token(bytes, "the file `token`"))
             .transpose()?;
+        let mut public = None;
+        if let (Some([_, http]), Some((certificate, key))) = (&servers, &self.public) {
+            let mut server = ServerConfig::clone(http);
+            server.cert_resolver = Arc::new(SingleCertAndKey::from(public_identity(certificate, key)?));
+            public = Some(Arc::new(server));
+        }
         Ok(Configs {
+            public,
             client: Arc::new(client),
             token,
             holder,
@@ -153,8 +167,14 @@ impl Files {
 }
 
 impl Configs {
-    pub fn server(&self, protocol: Protocol) -> Arc<ServerConfig> {
-        self.servers.as_ref().expect("a node has a certificate")[protocol as usize].clone()
+    /// `called` is the address that the client has connected to.
+    pub fn server(&self, protocol: Protocol, called: IpAddr) -> Arc<ServerConfig> {
+        // Not `is_loopback`: Debian resolves the host's own name to 127.0.1.1.
+        let is_own = called.to_canonical() == Ipv4Addr::LOCALHOST || called == Ipv6Addr::LOCALHOST;
+        match (protocol, &self.public) {
+            (Protocol::Http, Some(public)) if !is_own => public.clone(),
+            _ => self.servers.as_ref().expect("a node has a certificate")[protocol as usize].clone(),
+        }
     }
 
     pub fn validity(&self) -> Option<Validity> {
@@ -176,6 +196,26 @@ impl Configs {
             )
         })
     }
+}
+
+fn public_identity(certificate: &[u8], key: &[u8]) -> Result<CertifiedKey, String> {
+    let chain = certificates("the public certificate", certificate)?;
+    let key = PrivateKeyDer::from_pem_slice(without_mark(key))
+        .map_err(|_| "the public certificate's key is not an unencrypted private key in PEM")?;
+    CertifiedKey::from_der(chain, key, &aws_lc_rs::default_provider())
+        .map_err(|error| format!("the key does not fit the public certificate ({error})"))
+}
+
+/// Checks the contents of [`PUBLIC_FILES`].
+///
+/// # Errors
+/// They do not fit each other, or clients would refuse them for `host`.
+pub fn check_public_certificate(certificate: &[u8], key: &[u8], host: &str) -> Result<(), String> {
+    let identity = public_identity(certificate, key)?;
+    let name = ServerName::try_from(host).map_err(|error| error.to_string())?;
+    ParsedCertificate::try_from(&identity.cert[0])
+        .and_then(|parsed| rustls::client::verify_server_name(&parsed, &name))
+        .map_err(|error| error.to_string())
 }
 
 /// The validity of the certificate that expires first in a PEM file.

@@ -169,6 +169,20 @@ impl Users {
     }
 }
 
+/// For an agent without isolation: removes the directories of its isolated computes, which the shared user could not enter.
+pub(super) fn remove_homes(common: &Common) -> anyhow::Result<()> {
+    let records = common.directory.with_file_name("users");
+    for entry in fs::read_dir(&common.directory).into_iter().flatten() {
+        let home = entry?.path();
+        let is_isolated = |it: fs::Metadata| it.is_dir() && records.join(it.uid().to_string()).exists();
+        if home.symlink_metadata().is_ok_and(is_isolated) && !is_in_use(&home) {
+            files::keep_logs(&home, &common.logs);
+            remove_home(&home)?;
+        }
+    }
+    Ok(())
+}
+
 /// Refuses a directory if a compute could rename its entries or ancestors, and put its own in their place.
 fn check_not_replaceable(directory: &Path, groups: &[u32]) -> anyhow::Result<()> {
     let resolved = directory

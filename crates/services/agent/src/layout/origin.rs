@@ -52,6 +52,12 @@ impl Origin {
         };
         let shares_ports = |other| nodes(&other).iter().any(|port| nodes(layout).contains(port));
         let is_related = marked.is_some() || super::read(&place).is_ok_and(shares_ports);
+        ensure!(
+            !is_related || !path.join(super::STORE_FILE).exists(),
+            "{} is a copy of {}, and both would write to one bucket: remove one of them",
+            path.display(),
+            place.display()
+        );
         let lock = File::open(place.join("lock")).ok().filter(|_| is_related);
         ensure!(
             lock.as_ref().is_none_or(|lock| lock.try_lock_shared().is_ok()),
