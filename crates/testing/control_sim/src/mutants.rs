@@ -106,13 +106,13 @@ pub enum Mutant {
 #[rustfmt::skip]
 pub const MUTANTS: [(Mutant, Rule, u64); 40] = [
     (Mutant::UnfencedSafekeepers, Rule::MembersKeepTimelines, 4294967308),
-    (Mutant::UnfencedPageservers, Rule::PageserversMatchState, 60 + (11 << 32)),
+    (Mutant::UnfencedPageservers, Rule::PageserversMatchState, 60 + (12 << 32)),
     (Mutant::UnconfirmedLeader, Rule::MembersKeepTimelines, 28 + (5 << 32)),
-    (Mutant::TokenOutlivesTimeout, Rule::MembersKeepTimelines, 28 + (2 << 32)),
+    (Mutant::TokenOutlivesTimeout, Rule::MembersKeepTimelines, 28 + (7 << 32)),
     (Mutant::MoveKeepsGeneration, Rule::Invariant("a new owner has a higher generation"), 0),
     (Mutant::ProgressIsCompletion, Rule::BranchesAreReadable, 64 + (1 << 32)),
     (Mutant::SettlesWithoutQuorum, Rule::QuorumsHaveCommits, 72),
-    (Mutant::UnconfirmedRelease, Rule::OwnersKeepShards, 152),
+    (Mutant::UnconfirmedRelease, Rule::OwnersKeepShards, 164),
     (Mutant::DeposedLeaderAnswers, Rule::AgentsKeepOwnComputes, 10 + (3 << 32)),
     (Mutant::StartIgnoresWriter, Rule::OnlyTakeoverFences, 6 + (3 << 32)),
     (Mutant::StartIgnoresAssignment, Rule::TakeoverFencesPredecessors, 12 + (2 << 32)),
