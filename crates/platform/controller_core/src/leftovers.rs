@@ -14,7 +14,8 @@ use lakebed_types::{TenantId, TimelineId};
 
 use crate::expiry::Due;
 
-const GRACE_MICROS: i64 = 86_400 * 1_000_000;
+/// The longest grace period of such a state.
+pub const GRACE_MICROS: i64 = 86_400 * 1_000_000;
 /// An attempt that has deleted nothing after this long is forgotten.
 const ATTEMPT_MICROS: i64 = 600 * 1_000_000;
 const MAX_NOTED: usize = 100_000;

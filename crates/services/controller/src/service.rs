@@ -28,6 +28,7 @@ pub(crate) mod lists;
 pub(crate) mod log;
 pub(crate) mod mask_keys;
 pub(crate) mod members;
+mod namesakes;
 pub(crate) mod nodes;
 mod operations;
 pub(crate) mod owners;

@@ -9,7 +9,7 @@ use lakebed_types::{TenantId, TimelineId};
 use tonic::{Code, Status};
 
 use super::agent_calls::has_agent;
-use super::{AgentCalls, Log, Result, Views};
+use super::{AgentCalls, Log, Result, Views, namesakes};
 use crate::config::ControllerConfig;
 use crate::environment::unix_micros;
 use crate::wire;
@@ -46,12 +46,11 @@ pub async fn delete_tenant(
     request: v1::DeleteTenantRequest,
 ) -> Result<v1::DeleteTenantResponse> {
     let decided = log.look(|state| {
-        let (tenant, found) = match (
-            wire::tenant(state, &request.tenant),
-            state.find_deleted_tenant(&request.tenant),
-        ) {
-            (Err(status), Some(deleted)) if status.code() == Code::NotFound => deleted,
-            (live, _) => live?,
+        let (tenant, found) = match wire::tenant(state, &request.tenant) {
+            Err(status) if status.code() == Code::NotFound => {
+                namesakes::tenant(state, &request.tenant)?.ok_or(status)?
+            }
+            live => live?,
         };
         let until = purge_time(config, state, request.purge).filter(|_| found.state == TenantState::Active);
         let (change, until) = match (found.purge_unix_micros, until) {
@@ -136,14 +135,13 @@ pub(super) async fn delete_with(
     }
     let decided = log.look(|state| {
         let (tenant, found) = wire::tenant(state, &request.tenant)?;
-        let deleted = found.find_deleted_branch(&request.name).filter(|_| request.purge);
         // No default here: what is deleted has to be named.
-        let (timeline, known) = match (
-            wire::name(&request.name).and_then(|name| wire::branch(found, &name)),
-            deleted,
-        ) {
-            (Err(_), Some(deleted)) => (deleted, &found.timelines[&deleted]),
-            (live, _) => live?,
+        let (timeline, known) = match wire::name(&request.name).and_then(|name| wire::branch(found, &name)) {
+            Err(status) if request.purge => {
+                let deleted = namesakes::branch(found, &request.name)?.ok_or(status)?;
+                (deleted, &found.timelines[&deleted])
+            }
+            live => live?,
         };
         if !request.timeline.is_empty() && request.timeline != timeline.0[..] {
             return Err(Status::failed_precondition(format!(
@@ -238,8 +236,7 @@ pub async fn undelete_tenant(
     request: v1::UndeleteTenantRequest,
 ) -> Result<v1::TenantInfo> {
     let found = log.look(|state| {
-        let (id, tenant) = state
-            .find_deleted_tenant(&request.tenant)
+        let (id, tenant) = namesakes::tenant(state, &request.tenant)?
             .ok_or_else(|| not_restorable("tenant", &request.tenant))?;
         Ok((id, name_or(&request.name, &tenant.name)?))
     });
@@ -258,7 +255,7 @@ pub async fn undelete_branch(
 ) -> super::Answer<v1::BranchInfo> {
     let found = log.look(|state| {
         let (id, tenant) = wire::tenant(state, &request.tenant)?;
-        let wanted = tenant.find_deleted_branch(&request.branch);
+        let wanted = namesakes::branch(tenant, &request.branch)?;
         let found = tenant
             .deleted_branches()
             .find(|(timeline, _)| Some(*timeline) == wanted);
