@@ -180,7 +180,7 @@ impl Victim {
             "EndpointPolicies" => &["c1", "c2"],
             "ReaderProbes" => &["a1"],
             "BranchTokens" => &["c1", "c2"],
-            "BranchLogins" | "TokenRevocations" | "Standbys" => &["a1"],
+            "BranchLogins" | "TokenTasks" | "Standbys" => &["a1"],
             "Witness" => &["s1"],
             "Raft" => &["c1"],
             "Safekeeper" => &["s1"],

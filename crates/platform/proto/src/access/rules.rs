@@ -123,13 +123,13 @@ pub fn rule(path: &str) -> Option<Rule> {
         }
         ("Agent", "Control" | "InspectCompute") | ("Raft", "Deliver") => Some(rule!(CONTROLLERS)),
         ("ComputeRestarts", "ReplaceCompute") | ("ComputeLogs", "ReadComputeLog") => Some(rule!(CONTROLLERS)),
-        ("BranchLogins", "PrepareLogin") | ("TokenRevocations", "ConfirmRevocations") => {
+        ("BranchLogins", "PrepareLogin") | ("TokenTasks", "ConfirmRevocations" | "YieldCompute") => {
             Some(rule!(CONTROLLERS))
         }
         ("Standbys", "KeepWarm" | "SaveHotPages") | ("Witness", "GetWriterSilence") => {
             Some(rule!(CONTROLLERS))
         }
-        ("ComputeLimits", "InspectLimits" | "YieldCompute") => Some(rule!(CONTROLLERS)),
+        ("ComputeLimits", "InspectLimits") => Some(rule!(CONTROLLERS)),
         ("ComputeSessions", "CollectSessions") => Some(rule!(CONTROLLERS)),
         ("ComputeSessions", "ReportSessions") => Some(rule!(TUNNELS)),
         ("ComputePlatforms", "RunPlatformStep") => Some(rule!(CONTROLLERS)),

@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use lakebed_proto::v1::compute_limits_server::ComputeLimits;
+use lakebed_proto::v1::token_tasks_server::TokenTasks;
 use lakebed_proto::v1::{self, EndpointMode, LimitKind};
 use serde_json::{Value, json};
 use tonic::{Request, Response, Status};
@@ -128,7 +129,14 @@ async fn yield_compute(agent: &Agent, names: Vec<String>) -> Option<String> {
 }
 
 #[tonic::async_trait]
-impl ComputeLimits for Service {
+impl TokenTasks for Service {
+    async fn confirm_revocations(
+        &self,
+        request: Request<v1::RevocationSupport>,
+    ) -> Result<Response<v1::RevocationSupport>, Status> {
+        Ok(Response::new(request.into_inner()))
+    }
+
     async fn yield_compute(
         &self,
         request: Request<v1::YieldComputeRequest>,
@@ -139,7 +147,10 @@ impl ComputeLimits for Service {
         response.endpoint = stopped.await?.unwrap_or_default();
         Ok(Response::new(response))
     }
+}
 
+#[tonic::async_trait]
+impl ComputeLimits for Service {
     async fn inspect_limits(
         &self,
         request: Request<v1::InspectLimitsRequest>,

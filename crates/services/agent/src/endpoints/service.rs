@@ -25,7 +25,7 @@ use lakebed_proto::v1::reader_probes_server::ReaderProbesServer;
 use lakebed_proto::v1::setting_checks_server::SettingChecksServer;
 use lakebed_proto::v1::standbys_server::StandbysServer;
 use lakebed_proto::v1::supervisor_server::SupervisorServer;
-use lakebed_proto::v1::token_revocations_server::TokenRevocationsServer;
+use lakebed_proto::v1::token_tasks_server::TokenTasksServer;
 use lakebed_proto::v1::upgrade_steps_server::UpgradeStepsServer;
 use lakebed_proto::v1::verifier::Source;
 use lakebed_proto::v1::{self, EndpointAction};
@@ -67,7 +67,7 @@ impl Agent {
         let connections = door.admit(listener, move |socket| tunnel::serve(agent.clone(), socket));
         let mut routes = Routes::new(AgentServer::new(Service(self.clone())))
             .add_service(BranchLoginsServer::new(Service(self.clone())))
-            .add_service(TokenRevocationsServer::new(Service(self.clone())))
+            .add_service(TokenTasksServer::new(Service(self.clone())))
             .add_service(ComputeLogsServer::new(Service(self.clone())))
             .add_service(ComputeLimitsServer::new(Service(self.clone())))
             .add_service(ComputePlatformsServer::new(Service(self.clone())))

@@ -90,7 +90,11 @@ async fn rpcs_keep_their_rules() {
         match line.trim().split([' ', '(']).collect::<Vec<_>>()[..] {
             ["service", name, ..] => service = name,
             _ if service == "ComputeLimits" => {}
-            ["rpc", "ProbeReader" | "PrepareLogin" | "ConfirmRevocations", ..] => {}
+            [
+                "rpc",
+                "ProbeReader" | "PrepareLogin" | "ConfirmRevocations" | "YieldCompute",
+                ..,
+            ] => {}
             // Agents serve the steps of an upgrade, and pageservers the trims.
             ["rpc", method, ..]
                 if ![

@@ -9,6 +9,7 @@ use lakebed_controller_core::limits::{self, Doubt, Occasion};
 use lakebed_placement::replicated::TableChange;
 use lakebed_proto::v1;
 use lakebed_proto::v1::compute_limits_client::ComputeLimitsClient;
+use lakebed_proto::v1::token_tasks_client::TokenTasksClient;
 use lakebed_types::TenantId;
 
 use crate::controller::Controller;
@@ -59,7 +60,7 @@ pub(crate) async fn make_room(controller: &Controller, starting: &str) -> bool {
     for (address, endpoints) in rivals {
         let mut request = v1::YieldComputeRequest::default();
         request.endpoints = endpoints;
-        let call = async |channel| ComputeLimitsClient::new(channel).yield_compute(request).await;
+        let call = async |channel| TokenTasksClient::new(channel).yield_compute(request).await;
         let agents = AgentCalls::of(controller).connections();
         match agents.call(&address, YIELD_TIMEOUT, call).await {
             Ok(yielded) if yielded.endpoint.is_empty() => {}

@@ -7,7 +7,7 @@ use lakebed_placement::records::BranchRef;
 use lakebed_placement::replicated::TableChange;
 use lakebed_placement::{Name, State};
 use lakebed_proto::v1::control_request::Action;
-use lakebed_proto::v1::token_revocations_client::TokenRevocationsClient;
+use lakebed_proto::v1::token_tasks_client::TokenTasksClient;
 use lakebed_proto::v1::{EndpointAction, RevocationSupport};
 use lakebed_types::{TenantId, TimelineId};
 use tonic::{Code, Status};
@@ -38,7 +38,7 @@ async fn outdated_agent(controller: &Controller) -> Option<String> {
         .filter(|agent| agent.alive)
         .map(|agent| async move {
             let call = async |channel| {
-                TokenRevocationsClient::new(channel)
+                TokenTasksClient::new(channel)
                     .confirm_revocations(RevocationSupport::default())
                     .await
             };

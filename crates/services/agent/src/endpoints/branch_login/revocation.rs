@@ -1,17 +1,14 @@
 //! Removes the passwords that a token may know from a timeline that has its data, but is not its own.
 
 use anyhow::{Context as _, ensure};
-use lakebed_proto::v1::token_revocations_server::TokenRevocations;
-use lakebed_proto::v1::{EndpointInfo, EndpointMode, RevocationSupport};
+use lakebed_proto::v1::{EndpointInfo, EndpointMode};
 use tokio_postgres::Client;
-use tonic::{Request, Response, Status};
 
 use super::{KEY_PREFIX, TIMEOUT};
 use crate::computes::Process;
 use crate::endpoints::Agent;
 use crate::endpoints::monitor::{ISSUED_ON, Monitor};
 use crate::endpoints::passwords::{list, timeline_of};
-use crate::endpoints::service::Service;
 
 /// The roles from which a token's password derives, unless that is revoked.
 const KEYS: &str =
@@ -105,15 +102,5 @@ impl Agent {
             process.add_notice(notice);
         }
         Ok(())
-    }
-}
-
-#[tonic::async_trait]
-impl TokenRevocations for Service {
-    async fn confirm_revocations(
-        &self,
-        request: Request<RevocationSupport>,
-    ) -> Result<Response<RevocationSupport>, Status> {
-        Ok(Response::new(request.into_inner()))
     }
 }
