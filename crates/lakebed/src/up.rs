@@ -127,6 +127,9 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
     if let Some(public) = &public {
         public::secure(&directory, public)?;
     }
+    if public.is_some() || directory.has_bucket() {
+        lakebed_agent::hide_environment_from_computes();
+    }
     misplaced_objects::link(&directory.path)?;
     let daemons = Daemons::default();
     let mut told = Told::default();

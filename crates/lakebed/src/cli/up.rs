@@ -75,7 +75,8 @@ pub struct UpArgs {
     /// Minimum time for which WAL is kept. A tenant's retention period keeps it longer. Default: 1h.
     #[arg(long, value_parser = lakebed_input::seconds, value_name = "DURATION")]
     pub wal_retention: Option<u64>,
-    /// Do not reuse --lake, --kept-files, --wal-retention, --local-cache and --encrypt-scratch of the last start.
+    /// Do not reuse --lake, --kept-files, --wal-retention, --local-cache and --encrypt-scratch of the last start. With --public,
+    /// also forget its certificate and the IP address of --listen.
     #[arg(long)]
     pub forget_options: bool,
     #[command(flatten)]

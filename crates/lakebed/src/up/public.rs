@@ -26,16 +26,21 @@ const LIFETIME: Duration = DAY.saturating_mul(90);
 const FIRST_USER_ID: u32 = 2_000_000_000;
 const USER_IDS: u32 = 2048;
 
-/// What was typed, or else what the directory remembers.
+/// What the directory remembers, with what was typed in its place.
 pub fn choose(directory: &Path, args: &UpArgs) -> anyhow::Result<Option<Public>> {
-    let mut public = match args.public.as_deref() {
+    let last = match args.public.as_deref() {
         Some("none") => return Ok(None),
-        Some(host) => Public::new(host.trim_matches(['[', ']']).to_ascii_lowercase()),
-        None => match Public::read(directory)? {
-            Some(public) => public,
-            None => return Ok(None),
-        },
+        Some(_) if args.forget_options => None,
+        _ => Public::read(directory)?,
     };
+    let typed = args
+        .public
+        .as_ref()
+        .map(|it| it.trim_matches(['[', ']']).to_ascii_lowercase());
+    let Some(mut public) = last.or(typed.clone().map(Public::new)) else {
+        return Ok(None);
+    };
+    public.host = typed.unwrap_or(public.host);
     check_reachable_host(&public.host).context("--public")?;
     ensure!(
         args.pg_port.is_none(),
@@ -49,7 +54,13 @@ pub fn choose(directory: &Path, args: &UpArgs) -> anyhow::Result<Option<Public>>
         let read = |path: &PathBuf| fs::read(path).with_context(|| format!("cannot read {}", path.display()));
         check_public_certificate(&read(certificate)?, &read(key)?, &public.host)
             .map_err(anyhow::Error::msg)
-            .with_context(|| format!("cannot use {} with {}", certificate.display(), key.display()))?;
+            .with_context(|| {
+                format!(
+                    "cannot use {} with {} (`--public HOST --forget-options` returns to the directory's CA)",
+                    certificate.display(),
+                    key.display()
+                )
+            })?;
     }
     Ok(Some(public))
 }
@@ -79,7 +90,6 @@ pub fn secure(directory: &UpDirectory, public: &Public) -> anyhow::Result<()> {
     };
     node.secure(Role::Controller, (Ipv4Addr::LOCALHOST, 0).into())?;
     node.follow_trust(None);
-    lakebed_agent::hide_environment_from_computes();
     std::thread::spawn(move || {
         loop {
             std::thread::sleep(DAY);
@@ -110,15 +120,23 @@ fn issue(directory: &Path, host: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// An agent that isolates its computes, if this host allows it.
+/// An agent that isolates its computes, if this host allows it or has done so before.
 pub fn agent(info: v1::AgentInfo, common: Common, gateway_port: u16) -> anyhow::Result<Arc<Agent>> {
     let mut isolation = IsolationConfig::default();
     isolation.first_user_id = FIRST_USER_ID + u32::from(gateway_port) * USER_IDS;
     isolation.user_ids = USER_IDS;
     Agent::with_isolation(info.clone(), common.clone(), Some(&isolation)).or_else(|error| {
+        let users = common.directory.with_file_name("users");
+        if fs::read_dir(&users).map_or(users.exists(), |mut all| all.next().is_some()) {
+            let advice = format!(
+                "computes were isolated before; to run them without, remove {}",
+                users.display()
+            );
+            return Err(error.context(format!("{advice} and {}", common.directory.display())));
+        }
         let agent = Agent::new(info, common)?;
         eprintln!(
-            "warning: computes are not isolated ({}), so a superuser of one branch can open all others",
+            "warning: computes are not isolated ({}), so every user of this host, and a superuser of any branch, can open all branches",
             error.root_cause()
         );
         Ok(agent)

@@ -316,6 +316,9 @@ impl Security {
                 Some(rustls::Error::InvalidCertificate(_)) => {
                     "check ca.crt, and that the node's certificate has this host name"
                 }
+                Some(rustls::Error::AlertReceived(rustls::AlertDescription::NoApplicationProtocol)) => {
+                    "that port serves only HTTP; name the `listen` port, or for `lakebed up --public` run the command on its host"
+                }
                 _ => "check that it is a Lakebed node with `credentials` in table [node]",
             };
             io::Error::new(

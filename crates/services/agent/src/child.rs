@@ -35,9 +35,8 @@ const MAX_OUTPUT_BYTES: u64 = 64 << 20;
 const MAX_LOG_BYTES: u64 = 1 << 20;
 
 /// The variables that a compute still gets after [`hide_environment_from_computes`], by their beginning.
-const HARMLESS_VARIABLES: [&str; 8] = [
-    "PATH", "LANG", "LC_", "LOCPATH", "LD_", "TZ", "TMPDIR", "LAKEBED_",
-];
+const HARMLESS_VARIABLES: &str =
+    "PATH LANG LC_ LOCPATH LOCALE_ARCHIVE LD_ TZ TMPDIR SSL_CERT_ KRB5 POSTGIS_ PROJ_ LAKEBED_";
 static HIDES_ENVIRONMENT: AtomicBool = AtomicBool::new(false);
 
 /// For a process that holds the secrets of other roles, such as a bucket's: a superuser can read its compute's environment.
@@ -110,7 +109,7 @@ impl Recipe {
         if HIDES_ENVIRONMENT.load(Ordering::SeqCst)
             && self.arguments.first().is_some_and(|it| it == "compute")
         {
-            let is_harmless = |name: &str| HARMLESS_VARIABLES.iter().any(|it| name.starts_with(it));
+            let is_harmless = |name: &str| HARMLESS_VARIABLES.split(' ').any(|it| name.starts_with(it));
             let kept = std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_harmless));
             command.env_clear().envs(kept).env_remove("LAKEBED_TOKEN");
         }

@@ -152,8 +152,10 @@ impl Computes {
         );
         let users = isolation.map(|config| Users::open(config, max_computes, &common));
         let users = users.transpose().context("cannot apply [agent.isolation]")?;
-        if users.is_none() {
-            users::remove_homes(&common)?;
+        if users.is_none()
+            && let Err(error) = users::remove_homes(&common)
+        {
+            eprintln!("warning: cannot remove the directories of isolated computes: {error:#}");
         }
         if let Err(error) = files::remove_leftovers(&common.directory) {
             eprintln!("warning: cannot remove the files of earlier computes: {error}");

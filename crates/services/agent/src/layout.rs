@@ -33,6 +33,7 @@ use serde::{Deserialize, Serialize};
 use super::ports::{Reservation, has_listener, reserve_all};
 use super::tenant::BRANCH;
 use origin::Origin;
+use public::Opening;
 pub use public::Public;
 
 /// Newest format of the directory that this version knows.
@@ -84,6 +85,8 @@ pub struct UpDirectory {
     /// Port of the compute on the first branch.
     pub postgres: Reservation,
     _ports: Vec<Reservation>,
+    /// Dropped while the lock is held.
+    opening: Opening,
     _lock: File,
     origin: Option<Origin>,
     bucket: Option<String>,
@@ -210,12 +213,18 @@ impl UpDirectory {
     /// Call it once the tier serves. If the directory is a copy, its original can then start again.
     pub fn note_started(&self) {
         self.origin.iter().for_each(Origin::release);
+        self.opening.confirm();
     }
 
     /// URL of its object storage.
     pub fn store(&self) -> String {
         let own = || lakebed_blobstore::file_address::of_directory(&self.path.join("objects"));
         self.bucket.clone().unwrap_or_else(own)
+    }
+
+    /// Whether its objects are outside the directory.
+    pub fn has_bucket(&self) -> bool {
+        self.bucket.is_some()
     }
 
     /// How other hosts reach it.
@@ -308,7 +317,7 @@ impl UpDirectory {
         if stored.as_ref() != Some(&layout) {
             store(&path, &layout).with_context(|| format!("cannot write {}", file.display()))?;
         }
-        Public::store(more.public.as_ref(), &path)?;
+        let opening = Opening::begin(more.public.as_ref(), &path)?;
         // The daemons protect their own data directories and the object store.
         for name in ["config", "log"] {
             fs::create_dir_all(path.join(name)).with_context(|| format!("cannot create {shown}/{name}"))?;
@@ -328,6 +337,7 @@ impl UpDirectory {
             fresh: stored.is_none(),
             postgres,
             _ports: ports,
+            opening,
             _lock: lock,
             origin,
             bucket,

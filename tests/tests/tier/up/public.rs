@@ -184,6 +184,8 @@ fn the_page_leads_to_a_migrated_branch_and_the_bucket_rebuilds_the_host() {
     assert_refused(on_runner(&psql("require")), "password");
     assert_refused(on_server(&psql("require").replace(HOST, "127.0.0.1")), "password");
     assert_refused(on_server("lakebed compute start main"), "no password");
+    let remote = format!("lakebed status --connect lakebed://{HOST}:56480 --credentials tier");
+    assert_refused(on_server(&remote), "on its host");
 
     // A superuser's compute has neither the user `postgres` nor the bucket's key.
     let password = run(&mut on_server("lakebed endpoint password main"));
@@ -207,8 +209,9 @@ fn the_page_leads_to_a_migrated_branch_and_the_bucket_rebuilds_the_host() {
         on_server("lakebed up --public other.test --tls-certificate own.crt --tls-key own.key"),
         "other.test",
     );
+    assert_refused(on_server("chmod 777 .; lakebed up"), "were isolated before");
     run(&mut on_server(
-        "mv tier lost; mkdir -p tier/pki; cp -a lost/pki/ca tier/pki; cp -a lost/mask.key tier",
+        "chmod 755 .; mv tier lost; mkdir -p tier/pki; cp -a lost/pki/ca tier/pki; cp -a lost/mask.key tier",
     ));
     let service = Service::start(&format!(
         "--store {url} --tls-certificate own.crt --tls-key own.key"
@@ -234,6 +237,9 @@ fn the_page_leads_to_a_migrated_branch_and_the_bucket_rebuilds_the_host() {
         .contains("shop")
     );
     service.stop();
+
+    let again = run(&mut on_server("lakebed up --public other.test 2>&1 || true"));
+    assert!(again.contains("own.crt"), "the certificate is forgotten: {again}");
 
     run(&mut on_server("lakebed up --detach --public none"));
     assert_eq!(exposed_ports(), BTreeSet::new());

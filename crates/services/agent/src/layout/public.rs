@@ -4,6 +4,7 @@ use std::fs;
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, ensure};
 use serde::{Deserialize, Serialize};
@@ -54,7 +55,7 @@ impl Public {
         }
     }
 
-    pub(super) fn store(public: Option<&Public>, directory: &Path) -> anyhow::Result<()> {
+    fn store(public: Option<&Public>, directory: &Path) -> anyhow::Result<()> {
         let path = directory.join(FILE);
         let written = match public {
             // Client commands of other users read it.
@@ -89,21 +90,55 @@ impl Public {
     }
 }
 
+/// Makes a directory private again if its first public start does not succeed.
+#[derive(Debug)]
+pub(super) struct Opening {
+    directory: PathBuf,
+    is_on_trial: AtomicBool,
+}
+
+impl Opening {
+    /// Commands need the file during the start, to recover the tier.
+    pub fn begin(public: Option<&Public>, directory: &Path) -> anyhow::Result<Opening> {
+        let opening = Opening {
+            directory: directory.to_owned(),
+            is_on_trial: (!directory.join(FILE).exists()).into(),
+        };
+        Public::store(public, directory).map(|()| opening)
+    }
+
+    pub fn confirm(&self) {
+        self.is_on_trial.store(false, Ordering::SeqCst);
+    }
+}
+
+impl Drop for Opening {
+    fn drop(&mut self) {
+        if *self.is_on_trial.get_mut()
+            && let Err(error) = Public::store(None, &self.directory)
+        {
+            eprintln!("warning: the directory stays public: {error:#}");
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn the_file_is_frozen() {
+    fn the_file_is_frozen_and_outlasts_only_a_successful_start() {
         let directory = tempfile::tempdir().unwrap();
         let (directory, path) = (directory.path(), directory.path().join(FILE));
         let golden = r#"{"format":1,"host":"2001:db8::1","listen":"::","certificate":["/a.crt","/a.key"]}"#;
         fs::write(&path, golden).unwrap();
         let public = Public::read(directory).unwrap().unwrap();
         assert_eq!(public.address(1), "[2001:db8::1]:1");
-        Public::store(None, directory).unwrap();
+        Opening::begin(None, directory).unwrap();
+        Opening::begin(Some(&public), directory).unwrap();
         assert_eq!(Public::read(directory).unwrap(), None);
-        Public::store(Some(&public), directory).unwrap();
+        Opening::begin(Some(&public), directory).unwrap().confirm();
+        Opening::begin(Some(&public), directory).unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), golden);
         fs::write(&path, golden.replace(":1,", ":2,")).unwrap();
         assert!(Public::read(directory).is_err());
