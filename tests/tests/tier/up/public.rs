@@ -251,5 +251,9 @@ fn the_page_leads_to_a_migrated_branch_and_the_bucket_rebuilds_the_host() {
         "lakebed down; lakebed up --detach --public db.example.com",
     ));
     assert_eq!(sql("table seen"), seen);
-    run(&mut on_server("lakebed doctor; lakebed down"));
+    // A pageserver may still be loading the other branches.
+    wait_until("a healthy tier", || {
+        on_server("lakebed doctor").status().unwrap().success()
+    });
+    run(&mut on_server("lakebed down"));
 }
