@@ -39,6 +39,7 @@ pub use public::Public;
 /// Newest format of the directory that this version knows.
 /// 2 has more than one controller, and 3 a bucket; a directory stays at the lowest that it can.
 const FORMAT: u32 = 3;
+const BUCKET_FORMAT: u32 = 3;
 const STORE_FILE: &str = "store";
 /// The port at which clients reach `main` without naming its endpoint.
 pub const USUAL_PG_PORT: u16 = 55432;
@@ -280,7 +281,7 @@ impl UpDirectory {
         let mut layout = stored.clone().unwrap_or_else(|| Layout::new(needs.shards.into()));
         let bucket = settle_bucket(&path, stored.as_ref(), more.store.as_deref())?;
         if bucket.is_some() {
-            layout.format = FORMAT;
+            layout.format = layout.format.max(BUCKET_FORMAT);
         }
         let origin = Origin::leave(&path, &mut layout)?;
         layout.grow(needs.safekeepers.into());
@@ -369,7 +370,7 @@ fn settle_bucket(
 ) -> anyhow::Result<Option<String>> {
     let file = path.join(STORE_FILE);
     let known = match (stored, given) {
-        (Some(layout), _) if layout.format == FORMAT => {
+        (Some(layout), _) if layout.format == BUCKET_FORMAT => {
             let text =
                 fs::read_to_string(&file).with_context(|| format!("cannot read {}", file.display()))?;
             text.trim().to_owned()
