@@ -243,6 +243,12 @@ fn the_page_leads_to_a_migrated_branch_and_the_bucket_rebuilds_the_host() {
 
     run(&mut on_server("lakebed up --detach --public none"));
     assert_eq!(exposed_ports(), BTreeSet::new());
+    let follow = server.unwrap().lines().next().unwrap();
+    let warned = run(&mut on_server(&format!("{follow} 2>&1")));
+    assert!(warned.contains("`hostssl` rules"), "{warned}");
+    assert!(!printed.contains("`hostssl` rules"), "{printed}");
+    let certificate = || fs::read(format!("{HOME}/tier/pki/gateway/tls.crt")).unwrap();
+    let earlier = certificate();
     assert_eq!(
         run(&mut on_server("lakebed psql main -- -XAtc 'table seen'")),
         seen
@@ -251,6 +257,7 @@ fn the_page_leads_to_a_migrated_branch_and_the_bucket_rebuilds_the_host() {
         "lakebed down; lakebed up --detach --public db.example.com",
     ));
     assert_eq!(sql("table seen"), seen);
+    assert!(certificate() != earlier, "a start renews the certificates");
     // A pageserver may still be loading the other branches.
     wait_until("a healthy tier", || {
         on_server("lakebed doctor").status().unwrap().success()
