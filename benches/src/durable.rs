@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use super::stats::round;
 
 /// What the roles are to log.
-pub const FILTER: &str = "info,lakebed_safekeeper::storage::data_dir=debug,lakebed_controller::raft_node::log_file=debug,\
+pub const FILTER: &str = "info,lakebed_safekeeper::storage::data_dir=debug,lakebed_controller::base::raft_node::log_file=debug,\
                           lakebed_blobstore::put=debug";
 
 /// Microseconds since 1970, as by the clock that logs have.

@@ -22,10 +22,10 @@ pub fn page() -> String {
     [
         include_str!("configuration-intro.md").to_owned(),
         section::<NodeSettings>("node", "clients/daemon/src/config.rs"),
-        section::<ControllerConfig>("controller", "services/controller/src/config.rs"),
+        section::<ControllerConfig>("controller", "services/controller/src/base/config.rs"),
         section::<lakebed_controller::oidc::OidcConfig>(
             "controller.oidc",
-            "services/controller/src/config/oidc.rs",
+            "services/controller/src/base/config/oidc.rs",
         ),
         section::<SafekeeperConfig>("safekeeper", "services/safekeeper/src/config.rs"),
         section::<BackupConfig>("safekeeper.backup", "services/safekeeper/src/backup/mod.rs"),

@@ -1,25 +1,13 @@
 //! The controller: the control plane's replicated memory, and the hand that drives nodes toward it.
 //!
-//! ```text
-//!  HTTP ─► gRPC ─► forward (to the leader) ─► service ─► Command ─► raft_node ◄─► peers
-//!                                                                       │
-//!  safekeepers, pageservers ◄─ leader: reconciler, repair, … ◄─────── State ─► leader: backup ─► object storage
-//! ```
+//! Its folders are layers, and each imports only from those below it:
 //!
-//! * [`server`]: start, service and end. `controller`: the shared state. [`config`]: what an operator says.
-//! * [`raft_node`]: one member of the Raft group, with its durable log. `raft_transport` carries its messages, and `join` finds its
-//!   group. `watchdog` makes it step aside when it is stalled or cut off.
-//! * `service`: the gRPC service; `wire`: its messages from and to domain values. [`http`] is a client of it.
-//! * `access`: who may make a call; [`oidc`]: tokens of an identity provider; `audit`: the record of calls.
-//! * `leader`: the background work of the member that leads. [`lakebed_controller_core`] makes its decisions.
-//! * `operations`: restores, resets, renames, upgrades and handovers, step by step.
-//! * `followers`: the sources of followers, and the calls to their agents.
-//! * `reconciler`: calls on nodes until they are what the state says. `nodes`: connections.
-//! * `environment`: the time of day, random numbers, stores and proposers. `simulation` replaces those, the log and the network.
-//! * `accounting`: what each tenant and branch uses.
-//! * `query`: SQL for the HTTP API.
-//! * [`monitoring`]: the cluster's metrics and scrape targets.
-//! * `branch_point`: which LSN a new branch starts from. `in_use`: whether a compute is connected.
+//! ```text
+//!  adapters   HTTP, console ─► gRPC ─► forward to the leader
+//!  handlers   one request: check it, propose a command, wait for the effect
+//!  work       the leader's loops and operations: reconciler, repair, backup, …
+//!  base       Raft member ◄─► peers, connections to nodes, shared state
+//! ```
 //!
 //! [`registration`], [`bootstrap`] and [`rfc3339`] are re-exported from the crates that clients use.
 //!
@@ -27,43 +15,17 @@
 //! is down.
 #![forbid(unsafe_code)]
 
-mod access;
-mod accounting;
-pub mod ancestry;
-mod audit;
-mod branch_point;
-pub mod config;
-mod controller;
-mod environment;
-mod followers;
-mod forward;
-pub mod http;
-mod in_use;
-mod inheritance;
-mod join;
-mod leader;
-mod mask_keys;
-pub mod metrics;
-pub mod monitoring;
-mod nodes;
-pub mod notices;
-pub mod oidc;
-mod operations;
-mod peers;
-mod query;
-pub mod raft_node;
-mod raft_transport;
-mod reconciler;
-pub mod restored;
-pub mod server;
-mod service;
-#[doc(hidden)]
-pub mod simulation;
-mod watchdog;
-mod wire;
+mod adapters;
+mod base;
+mod handlers;
+mod work;
 
+#[doc(hidden)]
+pub use adapters::simulation;
+pub use adapters::{http, monitoring, server};
+use base::environment::random;
+pub use base::{ancestry, config, metrics, notices, oidc, raft_node, restored};
 pub use config::{ControllerConfig, Identity};
-use environment::random;
 pub use lakebed_control_client::{bootstrap, registration};
 pub use lakebed_input::rfc3339;
 pub use server::{Controller, run};

@@ -1,0 +1,126 @@
+//! The limits of tenants.
+
+use lakebed_auth::Principal;
+use lakebed_controller_core::limits::{self, Occasion};
+use lakebed_placement::limits::LimitChange;
+use lakebed_placement::replicated::TableChange;
+use lakebed_proto::v1;
+use tonic::{Code, Status};
+
+use super::lists;
+use crate::base::controller::Controller;
+use crate::base::{Result, wire};
+use crate::work::Log;
+use crate::work::followers::decide;
+use crate::work::leader::limits::{make_room, settle};
+
+const PAGE_SIZE: u32 = 1000;
+
+/// How often a start makes room, which concurrent starts may take.
+const MAX_YIELDS: u32 = 32;
+
+/// A smaller limit is probably a number that lacks its unit.
+const MIN_DATABASE_BYTES: u64 = 1 << 20;
+
+pub async fn list_limits(
+    controller: &Controller,
+    reader: &Principal,
+    request: v1::ListLimitsRequest,
+) -> Result<v1::LimitList> {
+    controller.read_barrier().await?;
+    decide(controller, |core, state, tables| {
+        let tenants = match request.tenant.as_str() {
+            "" => limits::limited(core, state, tables),
+            name => [wire::tenant(state, name)?.0].into(),
+        };
+        let visible = tenants.into_iter().filter(|id| reader.sees(Some(*id)));
+        let (items, mut list) = (
+            visible.map(|id| (id.to_string(), id)).collect(),
+            v1::LimitList::default(),
+        );
+        (list.tenants, list.next_page_token) = lists::page(items, PAGE_SIZE, &request.page_token, |id| {
+            limits::describe(core, state, tables, id)
+        });
+        Ok(list)
+    })
+}
+
+/// The stored form of a new limit, which is 0 for none.
+pub(super) fn checked(limit: Option<v1::NewLimit>, least: u64, rule: &str) -> Result<Option<u64>> {
+    match limit.map(|limit| limit.value) {
+        Some(Some(value)) if value < least => {
+            Err(Status::invalid_argument(format!("the limit on {rule}, or none")))
+        }
+        value => Ok(value.map(Option::unwrap_or_default)),
+    }
+}
+
+pub async fn set_limits(
+    controller: &Controller,
+    request: v1::SetLimitsRequest,
+) -> Result<v1::LimitsOfTenant> {
+    let log = Log::of(controller);
+    let tenant = log.tenant_id(&request.tenant).await?;
+    let change = LimitChange::Set {
+        database_bytes: checked(
+            request.database_bytes,
+            MIN_DATABASE_BYTES,
+            "database size must be at least 1MiB",
+        )?,
+        branches: checked(request.branches, 1, "branches must be at least 1")?,
+        computes: checked(request.computes, 1, "computes must be at least 1")?,
+        running: controller.decide(|core, state| limits::active(core, state, tenant)),
+    };
+    if let Some(bytes) = checked(
+        request.local_disk_bytes,
+        128 << 20,
+        "the local disk must be at least 128MiB",
+    )? {
+        log.commit_table(TableChange::Limits(tenant, LimitChange::LocalDisk(bytes)))
+            .await?;
+    }
+    let was_unlimited = controller.raft.tables().limits().of(tenant).computes == 0;
+    log.commit_table(TableChange::Limits(tenant, change)).await?;
+    if was_unlimited {
+        settle(controller, tenant, Occasion::NewLimit).await;
+    }
+    Ok(decide(controller, |core, state, tables| {
+        limits::describe(core, state, tables, tenant)
+    }))
+}
+
+/// Gets an endpoint its permit for a start, if its tenant limits computes.
+pub async fn admit(controller: &Controller, endpoint: &str) -> Result<()> {
+    let limited = decide(controller, |core, state, tables| {
+        let found = core.index.find(state, endpoint)?;
+        let permits = tables.limits().permits_of(found.tenant.0);
+        Ok::<_, Status>(permits.map(|_| (found.tenant.0, found.name.clone(), limits::is_exempt(found))))
+    });
+    let Some((tenant, name, is_exempt)) = limited? else {
+        return Ok(());
+    };
+    let propose = async |change| {
+        let change = TableChange::Limits(tenant, change);
+        Log::of(controller).propose_table(change).await.map(drop)
+    };
+    if is_exempt {
+        return propose(LimitChange::Count(name)).await;
+    }
+    // The log decides. This only keeps repeated refusals out of it.
+    let check = || decide(controller, |_, state, tables| tables.admit(state, tenant, &name));
+    let attempt = async || {
+        if check().is_err() {
+            settle(controller, tenant, Occasion::WaitingStart).await;
+            check().map_err(|rejection| wire::rejected(&rejection))?;
+        }
+        propose(LimitChange::Admit(name.clone())).await
+    };
+    for _ in 0..MAX_YIELDS {
+        match attempt().await {
+            Err(status)
+                if status.code() == Code::ResourceExhausted && make_room(controller, endpoint).await => {}
+            result => return result,
+        }
+    }
+    attempt().await
+}
