@@ -1,5 +1,7 @@
 //! The folder of a crate says what it may depend on. Tests may use anything.
 
+#[path = "layering/controller.rs"]
+mod controller;
 #[path = "layering/messages.rs"]
 mod messages;
 #[path = "layering/profiles.rs"]
