@@ -127,6 +127,23 @@ async fn deliver(controller: &Controller, to: u64, batch: Vec<Message>) -> Resul
     Ok(())
 }
 
+/// Refuses the messages of another group, whose log must never mix with this one's.
+fn check_group(controller: &Controller, batch: &v1::RaftBatch) -> Result<(), Status> {
+    let id = controller.config.node_id;
+    // A founder names its group only after its first election, and admits nobody before that.
+    let is_founder = controller.raft_status().voters == [id];
+    let group = controller.group();
+    if batch.group.is_empty() || batch.group == group || group.is_empty() && !is_founder {
+        return Ok(());
+    }
+    if batch.messages.iter().any(|message| message.to == id) && controller.raft.state().tenants.is_empty() {
+        *lock(&controller.peers.claimed) = Some(Instant::now());
+    }
+    Err(Status::failed_precondition(format!(
+        "controller {id} at this address belongs to another group; to add it, empty its directory and set `peers`"
+    )))
+}
+
 /// Receives the messages of the other controllers.
 pub(crate) struct RaftService(pub Arc<Controller>);
 
@@ -145,17 +162,8 @@ impl v1::raft_server::Raft for RaftService {
         }
         let batch = v1::RaftBatch::decode(encoded.freeze())
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let (id, group) = (controller.config.node_id, controller.group());
-        if !group.is_empty() && !batch.group.is_empty() && group != batch.group {
-            if batch.messages.iter().any(|message| message.to == id)
-                && controller.raft.state().tenants.is_empty()
-            {
-                *lock(&controller.peers.claimed) = Some(Instant::now());
-            }
-            return Err(Status::failed_precondition(format!(
-                "controller {id} at this address belongs to another group; to add it, empty its directory and set `peers`"
-            )));
-        }
+        check_group(controller, &batch)?;
+        let id = controller.config.node_id;
         for wire in batch.messages {
             let message = messages::from_wire(wire)
                 .ok_or_else(|| Status::invalid_argument("not a Raft message between members"))?;
@@ -185,5 +193,31 @@ impl v1::raft_server::Raft for RaftService {
         let mut response = Response::new(v1::DeliverResponse { state_format: FORMAT });
         controller.mask_keys.agreement.attach(response.metadata_mut());
         Ok(response)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_founder_refuses_another_group_before_its_own_has_a_name() {
+        let batch = v1::RaftBatch {
+            group: "other".to_owned(),
+            messages: vec![v1::RaftMessage {
+                to: 1,
+                ..Default::default()
+            }],
+            ..Default::default()
+        };
+        for (peers, is_refused) in [(Vec::new(), true), (vec!["127.0.0.1:1".to_owned()], false)] {
+            let directory = tempfile::tempdir().unwrap();
+            let mut config =
+                crate::ControllerConfig::new(1, directory.path().into(), "127.0.0.1:0".parse().unwrap());
+            config.peers = peers;
+            let controller = Controller::open(config).unwrap();
+            assert_eq!(check_group(&controller, &batch).is_err(), is_refused);
+            assert_eq!(controller.peers.stray().is_some(), is_refused);
+        }
     }
 }
