@@ -1,16 +1,11 @@
-//! Prints what a heartbeat and a wake cost the leader with 100 and with 1,000 agents, each with 100 branches.
+//! Compares the controllers' costs in two clusters, of 1,000 and 100,000 branches unless the arguments give other sizes.
 
-fn main() {
-    let rounds = [(); 9].map(|()| [100, 1000].map(lakebed_control_sim::scale::measure));
-    for (column, name) in ["heartbeat", "wake", "first wake"].into_iter().enumerate() {
-        let [small, large] = [0, 1].map(|size| {
-            let mut times = rounds.map(|round| round[size][column]);
-            times.sort();
-            times[times.len() / 2]
-        });
-        println!(
-            "{name}: {small:.1?}, {large:.1?}, ratio {:.2}",
-            large.div_duration_f64(small)
-        );
-    }
+fn main() -> anyhow::Result<()> {
+    let sizes = match &Vec::from_iter(std::env::args().skip(1))[..] {
+        [] => [1000, 100_000],
+        [small, large] => [small.parse()?, large.parse()?],
+        _ => anyhow::bail!("usage: scale [SMALL LARGE]"),
+    };
+    print!("{}", lakebed_control_sim::scale::compare(sizes));
+    Ok(())
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use lakebed_blobstore::{BlobError, BlobStore, Limits};
+use lakebed_blobstore::{BlobError, BlobStore, Limits, Metrics};
 use lakebed_control_client::{Named, backups};
 use lakebed_controller::simulation::{Environment, Proposer};
 use lakebed_placement::replicated::Replicated;
@@ -20,6 +20,7 @@ use tokio::time::sleep;
 use tonic::Status;
 
 use crate::Mutant;
+use crate::scale::lean::Unopposed;
 use crate::sickness::LEADER;
 use crate::site::{Site, site};
 use crate::timelines::{self, ANY_TERM, Writer};
@@ -44,7 +45,9 @@ impl Environment for Simulated {
             attempts: 1,
             ..Limits::default()
         };
-        Ok(BlobStore::over(site(|s| s.bucket.link.clone()), limits))
+        let store = BlobStore::over(site(|s| s.bucket.link.clone()), limits);
+        site(|s| s.bucket.opened.push(store.metrics().clone()));
+        Ok(store)
     }
 
     fn elect(
@@ -53,6 +56,9 @@ impl Environment for Simulated {
         floor: Option<Term>,
     ) -> BoxFuture<'static, anyhow::Result<Box<dyn Proposer>>> {
         Box::pin(async move {
+            if site(|s| s.lean.is_some()) {
+                return Ok(Box::new(Unopposed) as Box<dyn Proposer>);
+            }
             let timeline = named.name.parse()?;
             // The votes may arrive after the leader has given up, or has been deposed.
             let writer = tokio::spawn(fence(timeline, floor)).await??;
@@ -110,6 +116,8 @@ impl Proposer for Caretaker {
 pub struct Bucket {
     /// Without faults.
     pub direct: BlobStore,
+    /// The counters of the controllers' handles.
+    pub opened: Vec<Metrics>,
     link: Arc<ThrottledStore<Arc<dyn ObjectStore>>>,
 }
 
@@ -117,6 +125,7 @@ impl Default for Bucket {
     fn default() -> Bucket {
         let objects: Arc<dyn ObjectStore> = Arc::new(InMemory::new());
         Bucket {
+            opened: Vec::new(),
             link: Arc::new(ThrottledStore::new(objects.clone(), Default::default())),
             direct: BlobStore::over(objects, Limits::default()),
         }

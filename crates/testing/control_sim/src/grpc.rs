@@ -107,7 +107,7 @@ pub fn named(name: &Option<v1::TimelineRef>) -> TimelineId {
 pub struct Call {
     pub method: String,
     headers: hyper::HeaderMap,
-    body: Bytes,
+    pub body: Bytes,
 }
 
 impl Call {
@@ -123,7 +123,7 @@ impl Call {
 /// The default has no message, which suits only a stream.
 #[derive(Default)]
 pub struct Reply {
-    body: Vec<u8>,
+    pub body: Vec<u8>,
     pub metadata: MetadataMap,
     /// Keeps the stream open, and is dropped when the controller closes it.
     pub open: Option<DropGuard>,

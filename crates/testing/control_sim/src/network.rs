@@ -13,6 +13,7 @@ use tonic::Status;
 
 use crate::agents::{self, AGENTS};
 use crate::grpc::{Call, Pending, Reply};
+use crate::scale::lean;
 use crate::site::{Site, site};
 use crate::{Mutant, nodes, users};
 
@@ -154,6 +155,9 @@ pub async fn from<T: Send + 'static>(node: NodeId, call: Pending<T>) -> Result<T
 
 /// A controller's call to a node. `None` if the connection breaks.
 pub async fn to(node: NodeId, call: Call) -> Option<Result<Reply, Status>> {
+    if site(|s| s.lean.is_some()) {
+        return Some(lean::call(node, call).await);
+    }
     let is_held = site(|s| {
         users::interrupt(s);
         let is_critical = ["DeleteTimeline", "ListShards"].contains(&call.method.as_str());

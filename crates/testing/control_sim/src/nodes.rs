@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use lakebed_control_client::controller::{version_from_wire, version_to_wire};
-use lakebed_placement::{Command, Node, NodeRole, StateVersion};
+use lakebed_placement::{Node, NodeRole, StateVersion};
 use lakebed_proto::metadata::FENCING_TOKEN;
 use lakebed_proto::v1;
 use lakebed_transport::version::{PROTOCOL, TRIM_PROTOCOL};
@@ -68,21 +68,6 @@ impl Nodes {
             lost: false,
             zone: String::new(),
             evacuation: None,
-        }
-    }
-
-    pub fn registration(&self, node: NodeId) -> Command {
-        let Node {
-            role,
-            address,
-            incarnation,
-            ..
-        } = self.describe(node);
-        Command::RegisterNode {
-            node,
-            role,
-            address,
-            incarnation,
         }
     }
 

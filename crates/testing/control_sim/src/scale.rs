@@ -1,125 +1,239 @@
-//! A benchmark of the leader's core in clusters of different sizes.
+//! What requests, idleness and a change of leader cost the real controllers in clusters of different sizes.
+//!
+//! Processor time is that of the whole thread, so it includes the models and a second member that applies each entry.
 
-use std::hint::black_box;
-use std::time::{Duration, Instant};
+mod aged;
+mod cost;
+pub(crate) mod lean;
 
-use lakebed_controller_core::Leader;
-use lakebed_controller_core::endpoints::{self, Claim, Step};
-use lakebed_controller_core::index::Index;
-use lakebed_placement::endpoint::Endpoint;
-use lakebed_placement::{Command, Name, Stamped, State, TimelineState};
-use lakebed_types::{TenantId, TimelineId};
-use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use std::fmt;
+use std::time::Duration;
 
-use crate::agents::heartbeat;
-use crate::clients::Clients;
-use crate::group::TIMEOUTS;
-use crate::log::Log;
-use crate::nodes::{self, Nodes};
+use futures::future::join;
+use lakebed_placement::plan;
+use lakebed_placement::replicated::Replicated;
+use prost::Message;
+use tokio::time::sleep;
 
-/// Each agent has one tenant with this many branches. The last one has never run.
-const BRANCHES: u32 = 100;
-const RUNNING: u32 = 20;
-const SAMPLES: u32 = 100;
+use crate::grpc::Pending;
+use crate::site::{site, wait};
+use aged::{BRANCHES, TENANTS};
+use cost::{COLUMNS, Cost};
 
-fn name(number: u32) -> Name {
-    format!("n{number}").parse().expect("a name")
+/// Requests of each kind.
+const SAMPLES: usize = 10;
+/// Between requests, so that the loops that react to a change do so for each.
+const PAUSE_SECONDS: u64 = 2;
+/// The default of the HTTP API.
+const PAGE_SIZE: u32 = 100;
+
+type Rows = Vec<(&'static str, Cost)>;
+
+struct Run {
+    branches: usize,
+    /// One request of each kind, and an idle minute.
+    steady: Rows,
+    others: Rows,
+    /// Of the leader.
+    resident_bytes: f64,
 }
 
-fn endpoint(agent: u32, branch: u32) -> String {
-    format!("e{agent}-{branch}")
+/// The costs in a small and a large cluster. It is displayed as a table.
+pub struct Comparison([Run; 2]);
+
+/// Measures two clusters with these numbers of branches, rounded up to a multiple of 50.
+pub fn compare(sizes: [usize; 2]) -> Comparison {
+    let template = aged::template();
+    Comparison(sizes.map(|branches| {
+        let copies = branches.div_ceil(TENANTS * BRANCHES).max(1);
+        lean::simulate(0, measure(aged::multiply(&template, copies), copies))
+    }))
 }
 
-fn cluster(agents: u32) -> State {
-    let (mut log, nodes) = (Log::default(), Nodes::default());
-    let mut commands = vec![Command::Initialize {
-        cluster: "large".to_owned(),
-    }];
-    commands.extend(nodes::all().map(|node| nodes.registration(node)));
-    commands.push(Clients::new(StdRng::seed_from_u64(0)).tenant());
-    commands
-        .into_iter()
-        .for_each(|command| assert_eq!(log.apply(command), Ok(true)));
-    let mut state = State::clone(&log.state);
-    let (_, mut tenant) = state.tenants.pop_first().expect("a tenant");
-    let (_, mut timeline) = tenant.timelines.pop_first().expect("a timeline");
-    timeline.state = TimelineState::Active;
-    for agent in 0..agents {
-        let mut tenant = tenant.clone();
-        for branch in 0..BRANCHES {
-            let id = TimelineId(u128::from(agent * BRANCHES + branch).to_be_bytes());
-            let primary = Endpoint {
-                agent: (branch < BRANCHES - 1).then(|| name(agent)),
-                ..Endpoint::default()
-            };
-            timeline.endpoints = [(endpoint(agent, branch).parse().expect("a name"), primary)].into();
-            tenant.branches.insert(name(branch), id);
-            tenant.timelines.insert(id, timeline.clone());
-        }
-        state
-            .tenants
-            .insert(TenantId(u128::from(agent).to_be_bytes()), tenant);
-    }
-    state
-}
-
-fn beat(core: &mut Leader, state: &State, agent: u32) {
-    let request = heartbeat(0, (0..RUNNING).map(|branch| endpoint(agent, branch)));
-    let orders = endpoints::heartbeat(core, state, &name(agent), request).expect("an answer");
-    assert_eq!(orders.keep.len(), RUNNING as usize);
-    for found in orders.keep {
-        black_box((
-            core.index.branch(found),
-            core.agents
-                .status(found.endpoint.agent.as_ref(), found.name.as_str()),
-        ));
+async fn measure(state: Replicated, copies: usize) -> Run {
+    sleep(Duration::from_micros(state.state().clock_unix_micros as u64)).await;
+    let sleepers = aged::sleepers(state.state());
+    // The copy fills the memory that decoding has freed, which would hide the leader's.
+    site(|s| s.log.state.0 = state.clone());
+    let (before, stored) = (cost::resident_bytes(), Cost::now().stored_bytes);
+    lean::form();
+    settle().await;
+    let resident_bytes = cost::resident_bytes() - before - (Cost::now().stored_bytes - stored);
+    let steady = requests(copies).await;
+    let mut others = reads().await;
+    others.extend(change_leader(sleepers).await);
+    Run {
+        branches: copies * TENANTS * BRANCHES,
+        steady,
+        others,
+        resident_bytes,
     }
 }
 
-fn wake(core: &mut Leader, state: &mut State, name: &str) {
-    let found = core.index.find(state, name).expect("an endpoint");
-    if let Step::Assign(change) = endpoints::place(core, found).expect("an agent") {
-        state
-            .apply(&Stamped {
-                at_unix_micros: 0,
-                command: (*change).into(),
-            })
-            .expect("an assignment");
+/// Waits until a new leader has brought the nodes up to date, and has asked for every retention horizon.
+async fn settle() {
+    let last = || site(|s| [s.lean().reconciled.millis, s.lean().surveyed.millis]);
+    let mut known = None;
+    while known.replace(last()) != Some(last()) {
+        wait(10).await;
     }
-    let found = core.index.find(state, name).expect("an endpoint");
-    let agent = found.endpoint.agent.as_ref().expect("an agent");
-    assert_eq!(
-        endpoints::claim(&mut core.agents, found, agent, false, 0).ok(),
-        Some(Claim::IfUnused)
-    );
+    cost::label("check");
+    let planned = site(|s| plan(&s.log.state, &s.group.leader().observed()));
+    assert_eq!(planned.first(), None, "the reconciler has stalled");
 }
 
-/// The median times of a heartbeat, a wake, and a first wake, which also assigns an agent. Needs at least 100 agents.
-pub fn measure(agents: u32) -> [Duration; 3] {
-    let (mut state, mut core, mut random) =
-        (cluster(agents), Leader::new(TIMEOUTS), StdRng::seed_from_u64(0));
-    core.index = Index::of(&state);
-    (0..agents).for_each(|agent| beat(&mut core, &state, agent));
-    let median = |work: &mut dyn FnMut(u32)| {
-        let time = |sample| {
-            let began = Instant::now();
-            work(sample * agents / SAMPLES);
-            began.elapsed()
-        };
-        let mut times: Vec<Duration> = (0..SAMPLES).map(time).collect();
-        times.sort();
-        times[times.len() / 2]
+/// The mean cost of a request with the pause after it.
+async fn sample(name: &'static str, mut request: impl AsyncFnMut(usize)) -> (&'static str, Cost) {
+    cost::label(name);
+    let began = Cost::now();
+    for number in 0..SAMPLES {
+        join(request(number), wait(PAUSE_SECONDS)).await;
+    }
+    (name, Cost::now().since(began, SAMPLES))
+}
+
+/// Takes new branches through their life, in tenants of every kind all over the state.
+async fn requests(copies: usize) -> Rows {
+    let tenant = |number| aged::tenant_name(number % TENANTS, number * copies / SAMPLES);
+    let branch = |number| format!("new{number}");
+    let mut endpoints = Vec::new();
+    let create = async |it| endpoints.push(aged::create(&tenant(it), &branch(it), 0).await);
+    let mut rows = vec![sample("create", create).await];
+    for name in ["first wake", "later wake"] {
+        rows.push(sample(name, async |it| lean::visit(&endpoints[it]).await).await);
+    }
+    rows.push(sample("reset", async |it| aged::reset(&tenant(it), &branch(it)).await).await);
+    let delete = async |it| {
+        let purge = rpc!(
+            delete_branch,
+            DeleteBranchRequest {
+                tenant: tenant(it),
+                name: branch(it),
+                purge: true
+            }
+        );
+        purge.await.expect("a deletion");
     };
-    [
-        median(&mut |agent| beat(&mut core, &state, agent)),
-        median(&mut |agent| {
-            wake(
-                &mut core,
-                &mut state,
-                &endpoint(agent, random.random_range(RUNNING..BRANCHES - 1)),
-            )
-        }),
-        median(&mut |agent| wake(&mut core, &mut state, &endpoint(agent, BRANCHES - 1))),
+    rows.push(sample("delete", delete).await);
+    wait(10).await;
+    cost::label("idle minute");
+    let began = Cost::now();
+    wait(60).await;
+    rows.push(("idle minute", Cost::now().since(began, 1)));
+    rows
+}
+
+async fn read<T: Message>(name: &'static str, request: impl Fn() -> Pending<T>) -> (&'static str, Cost) {
+    cost::label(name);
+    let (began, mut bytes) = (Cost::now(), 0);
+    for _ in 0..SAMPLES {
+        bytes = request().await.expect(name).encoded_len();
+    }
+    let cost = Cost {
+        processor_millis: Cost::now().since(began, SAMPLES).processor_millis,
+        sent_bytes: bytes as f64,
+        ..Cost::default()
+    };
+    (name, cost)
+}
+
+async fn reads() -> Rows {
+    let tenants = || rpc!(list_tenants, ListTenantsRequest { page_size: PAGE_SIZE });
+    let branches = || {
+        rpc!(
+            list_branches,
+            ListBranchesRequest {
+                tenant: aged::tenant_name(0, 0),
+                page_size: PAGE_SIZE
+            }
+        )
+    };
+    let endpoints = || rpc!(list_endpoints, ListEndpointsRequest { page_size: PAGE_SIZE });
+    let status = || rpc!(get_status, GetControllerStatusRequest { inventory: false });
+    vec![
+        read("list tenants", tenants).await,
+        read("list branches", branches).await,
+        read("list endpoints", endpoints).await,
+        read("status", status).await,
     ]
+}
+
+async fn change_leader([woken, unused]: [String; 2]) -> Rows {
+    // The model's election copies the state, which a real follower already has.
+    site(|s| s.elect(Duration::ZERO));
+    cost::label("election");
+    let began = Cost::now();
+    let wake = async |endpoint: &str| {
+        while let Err(status) = lean::wake(endpoint).await {
+            assert!(Cost::now().millis < began.millis + 600_000.0, "{status}");
+            sleep(Duration::from_millis(50)).await;
+        }
+        let served = Cost::now();
+        cost::label("new leader");
+        served
+    };
+    let (later, first) = join(wake(&woken), wake(&unused)).await;
+    settle().await;
+    let ends = [
+        ("new leader: later wake", later),
+        ("new leader: first wake", first),
+        ("new leader: reconciled", site(|s| s.lean().reconciled)),
+        ("new leader: horizons", site(|s| s.lean().surveyed)),
+    ];
+    // A leader may have had nothing to do.
+    let done = ends.into_iter().filter(|(_, end)| end.millis > began.millis);
+    done.map(|(name, end)| (name, end.since(began, 1))).collect()
+}
+
+fn cell(small: f64, large: f64) -> String {
+    let digits = usize::from(large < 100.0);
+    match (small > 0.0, large > 0.0) {
+        (false, false) => "-".to_owned(),
+        _ => format!("{large:.digits$} x{:<5.1}", large / small),
+    }
+}
+
+impl fmt::Display for Comparison {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let [small, large] = &self.0;
+        let (few, many) = (small.branches, large.branches);
+        writeln!(
+            out,
+            "Costs among {many} branches, and as a multiple of those among {few}"
+        )?;
+        let mut line = |name: &str, cells: [String; COLUMNS.len()]| {
+            let cells = cells.map(|cell| format!("{cell:>16}")).concat();
+            writeln!(out, "{name:<22}{}", cells.trim_end())
+        };
+        line("", COLUMNS.map(str::to_owned))?;
+        for (name, cost) in large.steady.iter().chain(&large.others) {
+            let base = small.steady.iter().chain(&small.others).find(|it| it.0 == *name);
+            let [base, own] = [base.map(|it| it.1).unwrap_or_default(), *cost].map(Cost::columns);
+            line(name, std::array::from_fn(|at| cell(base[at], own[at])))?;
+        }
+        let bytes = large.resident_bytes / many as f64;
+        writeln!(out, "The leader's resident memory is {bytes:.0} bytes a branch.")
+    }
+}
+
+/// `LAKEBED_SCALE_BRANCHES=SMALL,LARGE` sets other sizes.
+#[test]
+fn traffic_does_not_grow_with_the_cluster() {
+    let sizes = std::env::var("LAKEBED_SCALE_BRANCHES").unwrap_or("100,3000".to_owned());
+    let (few, many) = sizes.split_once(',').expect("SMALL,LARGE");
+    let comparison = compare([few, many].map(|size| size.parse().unwrap()));
+    println!("{comparison}");
+    let ([small, large], mut grown) = (&comparison.0, Vec::new());
+    for ((name, small), (_, large)) in small.steady.iter().zip(&large.steady) {
+        let counts = [
+            ("calls", small.calls, large.calls),
+            ("bytes to nodes", small.sent_bytes, large.sent_bytes),
+            ("bytes to the store", small.stored_bytes, large.stored_bytes),
+        ];
+        let excess = counts
+            .into_iter()
+            .filter(|(_, small, large)| *large > 2.0 * small);
+        grown.extend(excess.map(|(count, ..)| format!("{name}: {count}")));
+    }
+    assert!(grown.is_empty(), "more than doubled: {grown:?}");
 }

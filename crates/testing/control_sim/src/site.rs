@@ -25,6 +25,7 @@ use crate::network::Network;
 use crate::nodes::Nodes;
 use crate::oracle::{self, Oracle};
 use crate::rules::{Checked, Violation};
+use crate::scale::lean::Lean;
 use crate::sickness::Sickness;
 use crate::timelines::Timelines;
 use crate::users::Users;
@@ -47,6 +48,8 @@ pub struct Site {
     pub source: Source,
     pub users: Users,
     pub oracle: Oracle,
+    /// Replaces the models of nodes and agents, and turns the checks off.
+    pub lean: Option<Lean>,
     /// The log was lost, so users may miss their changes, and nodes may keep what the state does not know.
     pub has_lost_changes: bool,
     stored: checks::Stored,
@@ -96,6 +99,7 @@ pub fn simulate(
             source: Source::default(),
             users: Users::default(),
             oracle: Oracle::default(),
+            lean: None,
             has_lost_changes: false,
             stored: checks::Stored::new(),
             began: Instant::now(),
@@ -190,6 +194,10 @@ impl Site {
 
     /// Commits an entry, and checks every rule that it could break.
     pub fn append(&mut self, mut entry: LogEntry) -> Result<Outcome, Rejection> {
+        if self.lean.is_some() {
+            self.group.leader().log.apply(&entry);
+            return self.log.state.0.apply(&entry);
+        }
         let before = oracle::before(self, &entry);
         let checked = checks::assignment(self, &entry).and(checks::shard_moves(self, &entry));
         let is_change = log::operation(&entry).is_some_and(|new| {
