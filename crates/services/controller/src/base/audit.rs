@@ -173,17 +173,6 @@ pub(crate) fn from_wire(wire: &v1::AuditRecord) -> AuditRecord {
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn text_is_cut_and_has_no_control_characters() {
-        assert_eq!(bounded("a\n\x1b[2Jb"), "a  [2Jb");
-        assert_eq!(bounded(&"é".repeat(300)), "é".repeat(256) + "…");
-    }
-}
-
 /// A response whose audit record describes what the call has `made`.
 pub(crate) fn with_audit_result<T>(message: T, made: &str) -> tonic::Response<T> {
     // A header is ASCII.
@@ -197,4 +186,15 @@ pub(crate) fn with_audit_result<T>(message: T, made: &str) -> tonic::Response<T>
         response.metadata_mut().insert(MADE, made);
     }
     response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_is_cut_and_has_no_control_characters() {
+        assert_eq!(bounded("a\n\x1b[2Jb"), "a  [2Jb");
+        assert_eq!(bounded(&"é".repeat(300)), "é".repeat(256) + "…");
+    }
 }

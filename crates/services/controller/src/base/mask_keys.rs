@@ -166,6 +166,23 @@ impl MaskKeys {
     }
 }
 
+/// The unwrapped keys by follower, so that an agent's poll does not wait for a key service.
+#[derive(Default)]
+pub(crate) struct PasswordKeys(pub Mutex<BTreeMap<u64, (WrappedMaskKey, MaskKey)>>);
+
+impl PasswordKeys {
+    pub fn prune(&self, followers: &Followers) {
+        lock(&self.0).retain(|id, _| followers.get(*id).is_some());
+    }
+
+    pub fn get(&self, id: u64, wrapped: &WrappedMaskKey) -> Option<MaskKey> {
+        lock(&self.0)
+            .get(&id)
+            .filter(|(known, _)| known == wrapped)
+            .map(|(_, key)| key.clone())
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -197,22 +214,5 @@ mod tests {
         std::fs::rename(path("old"), path("moved")).unwrap();
         assert_eq!(with("moved").unwrap(&owner, &wrapped).await, Ok(key));
         with("new").unwrap(&owner, &wrapped).await.unwrap_err();
-    }
-}
-
-/// The unwrapped keys by follower, so that an agent's poll does not wait for a key service.
-#[derive(Default)]
-pub(crate) struct PasswordKeys(pub Mutex<BTreeMap<u64, (WrappedMaskKey, MaskKey)>>);
-
-impl PasswordKeys {
-    pub fn prune(&self, followers: &Followers) {
-        lock(&self.0).retain(|id, _| followers.get(*id).is_some());
-    }
-
-    pub fn get(&self, id: u64, wrapped: &WrappedMaskKey) -> Option<MaskKey> {
-        lock(&self.0)
-            .get(&id)
-            .filter(|(known, _)| known == wrapped)
-            .map(|(_, key)| key.clone())
     }
 }
