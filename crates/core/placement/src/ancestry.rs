@@ -13,6 +13,7 @@ use lakebed_types::{Lsn, TenantId, TimelineId};
 use serde::{Deserialize, Serialize};
 
 use crate::apply::deletion;
+use crate::index::{Draft, Scope};
 use crate::operation::Operations;
 use crate::state::is_default;
 use crate::{Change, Command, Name, Outcome, Rejection, State, Tenant, Timeline, TimelineState};
@@ -143,15 +144,24 @@ impl Ancestry {
 
     /// The retained timelines whose shards may have page versions after the last readable LSN, with that LSN.
     pub fn untrimmed(&self, state: &State) -> Vec<(TenantId, TimelineId, Lsn)> {
+        let all = state.tenants.iter();
+        all.flat_map(|(id, found)| self.untrimmed_of(state, *id, found))
+            .collect()
+    }
+
+    /// Those of one tenant.
+    pub fn untrimmed_of(
+        &self,
+        state: &State,
+        tenant: TenantId,
+        found: &Tenant,
+    ) -> Vec<(TenantId, TimelineId, Lsn)> {
         let mut untrimmed = Vec::new();
-        for (tenant, found) in &state.tenants {
-            if !found.timelines.values().any(Timeline::is_retained) {
-                continue;
-            }
+        if found.timelines.values().any(Timeline::is_retained) {
             for (id, lsn) in self.last_branch_points(state, found) {
                 let trimmed = self.0.get(&id).and_then(|(_, row)| row.trimmed);
                 if found.timelines.get(&id).is_some_and(Timeline::is_retained) && trimmed != Some(lsn) {
-                    untrimmed.push((*tenant, id, lsn));
+                    untrimmed.push((tenant, id, lsn));
                 }
             }
         }
@@ -164,9 +174,10 @@ impl Ancestry {
         if tenant.timelines.len() <= MAX_NESTED_BACKUPS {
             return BTreeSet::new();
         }
-        let backups: BTreeMap<_, _> = tenant
-            .timelines
-            .keys()
+        // Only a parent can be part of a chain, and most timelines are none.
+        let parents = BTreeSet::from_iter(tenant.timelines.values().filter_map(|it| it.parent));
+        let backups: BTreeMap<_, _> = parents
+            .iter()
             .filter_map(|id| Some((*id, state.backup_of(*id)?)))
             .collect();
         let parent = |id: &TimelineId| tenant.timelines.get(id).filter(|found| !found.detaching)?.parent;
@@ -186,7 +197,7 @@ impl Ancestry {
 
     pub(crate) fn apply(
         &mut self,
-        state: &mut State,
+        state: &mut Draft<'_>,
         operations: &Operations,
         (id, timeline): (TenantId, TimelineId),
         change: AncestryChange,
@@ -278,8 +289,8 @@ impl Ancestry {
     }
 
     /// Forgets purged timelines, and the former parents whose share of the history has expired.
-    pub(crate) fn settle(&mut self, state: &State) {
-        self.0.retain(|id, (tenant, row)| {
+    pub(crate) fn settle(&mut self, state: &State, scope: &Scope) {
+        scope.retain_timelines(&mut self.0, |id, (tenant, row)| {
             let find = |id| {
                 let found = state.timeline(*tenant, id)?;
                 (found.state != TimelineState::Deleting).then_some(found)

@@ -25,6 +25,7 @@ use lakebed_types::{Generation, ImageBounds, Lsn, NodeId, ShardCount, TenantId, 
 use crate::access::AuditChange;
 use crate::change::Change;
 use crate::command::{Command, Outcome, Rejection, Stamped};
+use crate::index::Draft;
 use crate::name::Name;
 use crate::retention::{Horizon, Retention};
 use crate::state::*;
@@ -69,6 +70,12 @@ pub(crate) fn check_import(
 impl State {
     /// Applies one command. Deterministic, and unchanged but for the clock when the command is rejected.
     pub fn apply(&mut self, stamped: &Stamped) -> Applied {
+        Draft::new(self, None).apply(stamped)
+    }
+}
+
+impl Draft<'_> {
+    pub(crate) fn apply(&mut self, stamped: &Stamped) -> Applied {
         // Each revision is backed up whole, and anybody can cause an audit record.
         let is_revision = !matches!(
             stamped.command,
@@ -83,14 +90,14 @@ impl State {
         &mut self,
         at_unix_micros: i64,
         is_revision: bool,
-        change: impl FnOnce(&mut State) -> Applied,
+        change: impl FnOnce(&mut Draft<'_>) -> Applied,
     ) -> Applied {
-        self.clock_unix_micros = self.clock_unix_micros.max(at_unix_micros);
+        self.advance_clock(at_unix_micros);
         let outcome = change(self)?;
         if outcome == Outcome::Applied && is_revision {
             self.settle_lake()?;
         }
-        if let (Outcome::Applied, true, Some(cluster)) = (outcome, is_revision, &mut self.cluster) {
+        if let (Outcome::Applied, true, Some(cluster)) = (outcome, is_revision, self.cluster_mut()) {
             cluster.version.revision = cluster.version.revision.saturating_add(1);
         }
         Ok(outcome)
@@ -397,14 +404,8 @@ impl State {
             secondaries: None,
             encryption: None,
         };
-        self.tenants.insert(id, tenant);
+        self.put(id, Some(tenant));
         Ok(Outcome::Applied)
-    }
-
-    fn has_timeline(&self, timeline: TimelineId) -> bool {
-        self.tenants
-            .values()
-            .any(|tenant| tenant.timelines.contains_key(&timeline))
     }
 
     fn all_registered<'a>(
@@ -494,13 +495,12 @@ impl State {
         if !tenant.timelines.is_empty() || !tenant.former.is_empty() {
             return Err(Rejection::NotEmpty);
         }
-        self.tenants.remove(&id);
+        self.put(id, None);
         Ok(Outcome::Applied)
     }
 
     pub(crate) fn tenant_mut(&mut self, id: TenantId) -> Result<&mut Tenant, Rejection> {
-        self.tenants
-            .get_mut(&id)
+        self.get_mut(id)
             .ok_or_else(|| Rejection::NoTenant(id.to_string()))
     }
 

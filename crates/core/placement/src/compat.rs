@@ -11,6 +11,7 @@ use lakebed_types::{TenantId, TimelineId};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::index::Leases;
 use crate::records::lake::{JobRecord, KeyRecord};
 use crate::records::names::FormerNames;
 use crate::records::snapshots::{Schedule, Snapshot};
@@ -153,21 +154,21 @@ impl<K: Key, V> Kind<K, V> {
         state.leases.contains_key(&self.lease_name(key))
     }
 
-    pub fn set(&self, state: &mut State, key: K, value: &V) {
+    pub fn set(&self, state: &mut impl Leases, key: K, value: &V) {
         let lease = Lease {
             holder: (self.encode)(value),
             expires_unix_micros: PERMANENT,
         };
-        state.leases.insert(self.lease_name(key), lease);
+        state.leases_mut().insert(self.lease_name(key), lease);
     }
 
     /// Returns whether it existed.
-    pub fn remove(&self, state: &mut State, key: K) -> bool {
-        state.leases.remove(&self.lease_name(key)).is_some()
+    pub fn remove(&self, state: &mut impl Leases, key: K) -> bool {
+        state.leases_mut().remove(&self.lease_name(key)).is_some()
     }
 
-    pub fn take(&self, state: &mut State, key: K) -> Option<V> {
-        (self.decode)(&state.leases.remove(&self.lease_name(key))?.holder).ok()
+    pub fn take(&self, state: &mut impl Leases, key: K) -> Option<V> {
+        (self.decode)(&state.leases_mut().remove(&self.lease_name(key))?.holder).ok()
     }
 
     /// The stored size of a value.
@@ -243,8 +244,24 @@ pub(crate) fn has_origins(state: &State) -> bool {
     first.is_some_and(|(name, _)| is_origin(name))
 }
 
+/// Whether a name is among those of the records of timelines, whose IDs are hexadecimal. Returns a name after them.
+pub(crate) fn past_timeline_records(name: &Name) -> Option<Name> {
+    let mut prefixes = OF_TIMELINE.iter().chain([&ORIGIN.affix]);
+    let prefix = prefixes.find(|prefix| name.as_str().starts_with(*prefix))?;
+    Some(valid(&format!("{prefix}g"))).filter(|end| end > name)
+}
+
 pub(crate) fn draining_agents(state: &State) -> impl Iterator<Item = Name> {
-    let leases = state.leases.iter();
+    // The records of timelines grow with the branches.
+    let next = |(name, _): &(&Name, &Lease)| {
+        let end = past_timeline_records(name);
+        let after = std::ops::Bound::Excluded(end.as_ref().unwrap_or(name));
+        state
+            .leases
+            .range::<Name, _>((after, std::ops::Bound::Unbounded))
+            .next()
+    };
+    let leases = std::iter::successors(state.leases.iter().next(), next);
     leases.filter_map(|(name, lease)| Name::of(name, lease, DRAIN.affix))
 }
 
@@ -277,10 +294,10 @@ const OF_TIMELINE: [&str; 5] = [
 ];
 
 /// Removes all records of a timeline.
-pub(crate) fn forget_timeline(state: &mut State, timeline: TimelineId) {
+pub(crate) fn forget_timeline(state: &mut impl Leases, timeline: TimelineId) {
     ORIGIN.remove(state, timeline);
     for prefix in OF_TIMELINE {
-        state.leases.remove(&timeline.lease_name(prefix));
+        state.leases_mut().remove(&timeline.lease_name(prefix));
     }
 }
 

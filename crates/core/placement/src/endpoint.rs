@@ -254,7 +254,19 @@ impl Timeline {
 impl State {
     /// The endpoints of all branches that are not deleted. Those of deleted ones give up their names.
     pub fn endpoints(&self) -> impl Iterator<Item = Located<'_>> {
-        let tenants = self.live_tenants();
+        self.endpoints_in(self.live_tenants())
+    }
+
+    /// Those of one tenant.
+    pub fn endpoints_of(&self, id: TenantId) -> impl Iterator<Item = Located<'_>> {
+        let tenant = self.tenants.get_key_value(&id).into_iter();
+        self.endpoints_in(tenant.filter(|(_, it)| it.purge_unix_micros.is_none()))
+    }
+
+    fn endpoints_in<'a>(
+        &'a self,
+        tenants: impl Iterator<Item = (&'a TenantId, &'a Tenant)>,
+    ) -> impl Iterator<Item = Located<'a>> {
         let lake = self.lake();
         tenants.flat_map(move |(tenant_id, tenant)| {
             let is_live =

@@ -5,6 +5,7 @@ use lakebed_types::{ImageBounds, TenantId, TimelineId};
 use serde::{Deserialize, Serialize};
 
 pub use crate::apply::upgrade::UpgradeStep;
+use crate::index::Draft;
 use crate::records::{RECORD_FORMAT, RecordChange};
 use crate::replicated::{TableChange, refuse_unknown_fields};
 use crate::state::{DecodeError, decode_versioned, stored_format};
@@ -50,7 +51,12 @@ impl TenantUpdate {
         commands.into_iter().flatten().collect()
     }
 
-    fn apply(&self, state: &mut State, tenant: TenantId, at_unix_micros: i64) -> Result<Outcome, Rejection> {
+    fn apply(
+        &self,
+        state: &mut Draft<'_>,
+        tenant: TenantId,
+        at_unix_micros: i64,
+    ) -> Result<Outcome, Rejection> {
         if state.cluster.is_none() {
             return Err(Rejection::UpgradeIncomplete);
         }
@@ -157,6 +163,10 @@ impl LogEntry {
     /// See [`State::apply`]. A log with entries of format 9 needs [`Replicated::apply`](crate::replicated::Replicated::apply):
     /// this function rejects them.
     pub fn apply(&self, state: &mut State) -> Result<Outcome, Rejection> {
+        self.apply_to(&mut Draft::new(state, None))
+    }
+
+    pub(crate) fn apply_to(&self, state: &mut Draft<'_>) -> Result<Outcome, Rejection> {
         match self {
             LogEntry::Command(stamped) => state.apply(stamped),
             LogEntry::UpdateTenant {

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ancestry::Ancestry;
 use crate::apply::deletion;
+use crate::index::Draft;
 use crate::operation::Operations;
 use crate::{Outcome, Rejection, State, TimelineState};
 
@@ -62,7 +63,7 @@ impl Expiries {
 
     pub(crate) fn apply(
         &mut self,
-        state: &mut State,
+        state: &mut Draft<'_>,
         (operations, ancestry): (&Operations, &Ancestry),
         (id, timeline): (TenantId, TimelineId),
         change: ExpiryChange,

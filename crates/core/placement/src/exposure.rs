@@ -9,6 +9,7 @@ use lakebed_types::{TenantId, TimelineId};
 use serde::{Deserialize, Serialize};
 
 use crate::ancestry::Ancestry;
+use crate::index::Scope;
 use crate::owners::Owners;
 use crate::{Name, State};
 
@@ -59,12 +60,12 @@ impl Exposures {
     }
 
     /// To be called after each change, while `owners` still has the timelines that the change takes away.
-    pub fn record(&mut self, state: &State, (owners, ancestry): (&Owners, &Ancestry)) {
-        for (&tenant, found) in &state.tenants {
+    pub fn record(&mut self, state: &State, scope: &Scope, (owners, ancestry): (&Owners, &Ancestry)) {
+        for tenant in scope.tenants(&state.tenants) {
             if !self.0.contains_key(&tenant) && !owners.has_any(tenant) {
                 continue;
             }
-            let taken = found
+            let taken = state.tenants[&tenant]
                 .timelines
                 .iter()
                 .filter(|(_, it)| it.protected || it.detaching);
@@ -76,8 +77,8 @@ impl Exposures {
         }
     }
 
-    pub fn settle(&mut self, state: &State) {
-        self.0.retain(|tenant, rows| {
+    pub fn settle(&mut self, state: &State, scope: &Scope) {
+        scope.retain_tenants(&mut self.0, |tenant, rows| {
             rows.retain(|id, _| state.timeline(*tenant, *id).is_some());
             !rows.is_empty()
         });

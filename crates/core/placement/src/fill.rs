@@ -9,13 +9,14 @@ use crate::apply::{check_import, purge_subtree};
 use crate::compat::ORIGIN;
 use crate::endpoint::{EndpointChange, Mode, Options};
 use crate::followers::STALE;
+use crate::index::Draft;
 use crate::recovery::site_of;
 use crate::versions::Origin;
-use crate::{ClusterIdentity, Name, Rejection, State, Tenant, TimelineState};
+use crate::{ClusterIdentity, Name, Rejection, Tenant, TimelineState};
 
 /// The tenant, if a timeline can begin there and take the name `new`.
 pub(crate) fn admit<'a>(
-    state: &'a mut State,
+    state: &'a mut Draft<'_>,
     id: TenantId,
     new: Option<&Name>,
 ) -> Result<&'a mut Tenant, Rejection> {
@@ -31,7 +32,7 @@ pub(crate) fn admit<'a>(
 
 /// Every shard has stored the import of a new root.
 pub(crate) fn imported(
-    state: &mut State,
+    state: &mut Draft<'_>,
     (tenant, id): (TenantId, TimelineId),
     cluster: ClusterIdentity,
     lsns @ (start_lsn, ..): (Lsn, Lsn, Lsn),
@@ -60,7 +61,7 @@ pub(crate) fn imported(
 
 /// Neither a split nor a recovery copies an unfinished import.
 pub(crate) fn check_shards(
-    state: &mut State,
+    state: &mut Draft<'_>,
     id: TenantId,
     count: u32,
     generation: Generation,
@@ -77,7 +78,11 @@ pub(crate) fn check_shards(
 }
 
 /// Gives a filled timeline a primary endpoint, unless it has one or is deleted.
-pub(crate) fn add_primary(state: &mut State, (tenant, timeline): (TenantId, TimelineId), options: Options) {
+pub(crate) fn add_primary(
+    state: &mut Draft<'_>,
+    (tenant, timeline): (TenantId, TimelineId),
+    options: Options,
+) {
     let id = (u128::from_be_bytes(timeline.0) >> 64) as u64;
     let create = EndpointChange::Create {
         tenant,

@@ -272,7 +272,11 @@ impl State {
         endpoints.find(|found| found.endpoint.mode == Mode::Primary)
     }
 
-    fn timeline_endpoints(&self, id: TenantId, timeline: TimelineId) -> impl Iterator<Item = Located<'_>> {
+    pub(crate) fn timeline_endpoints(
+        &self,
+        id: TenantId,
+        timeline: TimelineId,
+    ) -> impl Iterator<Item = Located<'_>> {
         let both = self.tenants.get(&id);
         let both = both.and_then(|tenant| Some((tenant, tenant.timelines.get(&timeline)?)));
         both.into_iter().flat_map(move |(tenant, found)| {

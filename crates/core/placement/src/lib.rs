@@ -11,6 +11,7 @@
 //! * [`state`] and [`apply`](mod@apply): the state, and the one function that changes it. A rejected command changes
 //!   nothing. Nothing here panics on a command, however odd.
 //! * [`replicated`]: the state together with the typed tables that hold newer records, such as each [`operation`].
+//! * [`index`]: lookups that follow each entry, and which tenants have changed.
 //! * [`compat`]: the codec of older records, which are stored as leases.
 //! * [`choose`]: placement policy, run once by the member that proposes; its result is validated by `apply`.
 //! * [`branch_point`]: which timeline holds a position, and how far a quorum has committed.
@@ -51,6 +52,7 @@ mod fill;
 mod fleet;
 pub mod followers;
 pub mod history;
+pub mod index;
 pub mod invariants;
 pub mod lake;
 pub mod limits;

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::endpoint::EndpointName;
 use crate::entry::{LogEntry, UpgradeStep};
+use crate::index::Scope;
 use crate::operation::{Kind, Operation, Operations, Phase};
 use crate::owners::Owners;
 use crate::state::is_default;
@@ -174,6 +175,12 @@ impl TenantLimits {
         self.0.keys().copied()
     }
 
+    /// The tenants that have a permit.
+    pub fn with_permits(&self) -> impl Iterator<Item = TenantId> {
+        let rows = self.0.iter().filter(|(_, row)| !row.permits.is_empty());
+        rows.map(|(id, _)| *id)
+    }
+
     /// The permits of a tenant that limits computes.
     pub fn permits_of(&self, tenant: TenantId) -> Option<&BTreeMap<EndpointName, Permit>> {
         let row = self.0.get(&tenant).filter(|row| row.counts_computes());
@@ -293,8 +300,8 @@ impl TenantLimits {
         self.0.entry(tenant).or_default().counts_for_owners = true;
     }
 
-    pub(crate) fn settle(&mut self, state: &State, owners: &Owners) {
-        self.0.retain(|id, row| {
+    pub(crate) fn settle(&mut self, state: &State, scope: &Scope, owners: &Owners) {
+        scope.retain_tenants(&mut self.0, |id, row| {
             let Some(tenant) = state.tenants.get(id) else {
                 return false;
             };

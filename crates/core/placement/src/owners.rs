@@ -8,6 +8,7 @@ use lakebed_types::{TenantId, TimelineId};
 use serde::{Deserialize, Serialize};
 
 use crate::endpoint::EndpointName;
+use crate::index::Scope;
 use crate::limits::Permit;
 use crate::operation::{Kind, Operation};
 use crate::{Name, Outcome, Rejection, State, Timeline, TimelineState};
@@ -293,9 +294,9 @@ impl Owners {
         }
     }
 
-    pub(crate) fn settle(&mut self, state: &State) {
+    pub(crate) fn settle(&mut self, state: &State, scope: &Scope) {
         let issued = |id: &String| state.cluster.as_ref()?.tokens.issued.get(id);
-        self.0.retain(|tenant, rows| {
+        scope.retain_tenants(&mut self.0, |tenant, rows| {
             rows.retain(|_, row| {
                 row.tokens
                     .retain(|id| issued(id).is_some_and(|token| !token.revoked));

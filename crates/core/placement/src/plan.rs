@@ -27,8 +27,17 @@ pub use purge::Purge;
 
 /// What is to be done now, in an order in which it may be done. Empty when everything is as it should be.
 pub fn plan(state: &State, observed: &Observed) -> Vec<Intent> {
+    plan_tenants(state, observed, state.tenants.iter())
+}
+
+/// The plans of tenants do not depend on each other.
+pub(crate) fn plan_tenants<'a>(
+    state: &State,
+    observed: &Observed,
+    tenants: impl Iterator<Item = (&'a TenantId, &'a Tenant)>,
+) -> Vec<Intent> {
     let (mut intents, has_upgrades) = (Vec::new(), state.has_branch_versions());
-    for (&id, tenant) in &state.tenants {
+    for (&id, tenant) in tenants {
         let mut children: BTreeMap<TimelineId, Vec<TimelineId>> = BTreeMap::new();
         for (&child, timeline) in &tenant.timelines {
             if let Some(parent) = timeline.parent {
@@ -55,8 +64,15 @@ pub fn plan(state: &State, observed: &Observed) -> Vec<Intent> {
 
 /// Attempts to let safekeepers join whose time is over at `now_unix_micros`, and when the next one's is.
 pub fn timed_out(state: &State, now_unix_micros: i64) -> (Vec<Intent>, Option<i64>) {
+    timed_out_in(state.tenants.iter(), now_unix_micros)
+}
+
+pub(crate) fn timed_out_in<'a>(
+    tenants: impl Iterator<Item = (&'a TenantId, &'a Tenant)>,
+    now_unix_micros: i64,
+) -> (Vec<Intent>, Option<i64>) {
     let (mut over, mut next) = (Vec::new(), None);
-    for (&tenant, found) in &state.tenants {
+    for (&tenant, found) in tenants {
         for (&timeline, joining) in joinings(found) {
             let (attempt, until) = (joining.attempt, joining.until_unix_micros);
             if until <= now_unix_micros {

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use lakebed_types::{TenantId, TimelineId};
 use serde::{Deserialize, Serialize};
 
+use crate::index::{Draft, Scope};
 use crate::{Outcome, Rejection, State};
 
 const MAX_COMPONENTS: usize = 64;
@@ -56,7 +57,7 @@ impl Platforms {
 
     pub(crate) fn apply(
         &mut self,
-        state: &mut State,
+        state: &mut Draft<'_>,
         (tenant, timeline): (TenantId, TimelineId),
         needs: Needs,
     ) -> Result<Outcome, Rejection> {
@@ -68,9 +69,10 @@ impl Platforms {
         Ok(Outcome::Applied)
     }
 
-    pub(crate) fn settle(&mut self, state: &State) {
-        self.0
-            .retain(|id, (tenant, _)| state.timeline(*tenant, *id).is_some());
+    pub(crate) fn settle(&mut self, state: &State, scope: &Scope) {
+        scope.retain_timelines(&mut self.0, |id, (tenant, _)| {
+            state.timeline(*tenant, *id).is_some()
+        });
     }
 
     pub(crate) fn absorb(&mut self, other: Platforms) {

@@ -5,13 +5,14 @@
 
 mod readers;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use lakebed_types::{TenantId, TimelineId};
 use serde::{Deserialize, Serialize};
 
 use crate::Name;
 use crate::endpoint::{EndpointChange, EndpointName, Located, MAX_PER_BRANCH, Mode};
+use crate::index::{Draft, Scope};
 use crate::state::is_default;
 use crate::{Outcome, Rejection, State};
 use readers::Group;
@@ -108,10 +109,37 @@ impl Row {
 type BranchRows = BTreeMap<EndpointName, Row>;
 
 /// The table. It has a row for each reader, and for each endpoint whose policy is not the default.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Policies(BTreeMap<TimelineId, BranchRows>);
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(from = "BTreeMap<TimelineId, BranchRows>")]
+pub struct Policies(
+    BTreeMap<TimelineId, BranchRows>,
+    /// The few timelines that have readers or want a standby. It is not stored.
+    BTreeSet<TimelineId>,
+);
+
+fn is_notable(rows: &BranchRows) -> bool {
+    rows.values().any(|row| row.group.is_some() || row.policy.standby)
+}
+
+impl From<BTreeMap<TimelineId, BranchRows>> for Policies {
+    fn from(table: BTreeMap<TimelineId, BranchRows>) -> Policies {
+        let notable = table.iter().filter(|(_, rows)| is_notable(rows));
+        let notable = notable.map(|(id, _)| *id).collect();
+        Policies(table, notable)
+    }
+}
+
+impl Serialize for Policies {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.0.serialize(serializer)
+    }
+}
 
 impl Policies {
+    fn notable(&self) -> impl Iterator<Item = (&TimelineId, &BranchRows)> {
+        self.1.iter().filter_map(|id| self.0.get_key_value(id))
+    }
+
     fn row(&self, found: Located<'_>) -> Option<&Row> {
         let row = self.0.get(&found.timeline.0)?.get(found.name);
         row.filter(|row| row.id == found.endpoint.id)
@@ -132,7 +160,7 @@ impl Policies {
 
     /// The timelines whose primary wants a standby.
     pub fn wanting_standby(&self) -> impl Iterator<Item = (TenantId, TimelineId)> {
-        self.0.iter().filter_map(|(timeline, rows)| {
+        self.notable().filter_map(|(timeline, rows)| {
             let row = rows.values().find(|row| row.policy.standby)?;
             Some((row.tenant, *timeline))
         })
@@ -171,7 +199,7 @@ impl Policies {
 
     /// The primary that has this read-only name.
     pub fn primary_of(&self, read_only_name: &str) -> Option<&EndpointName> {
-        let mut rows = self.0.values().flatten();
+        let mut rows = self.notable().flat_map(|(_, rows)| rows);
         rows.find_map(|(name, row)| (row.group.as_ref()?.name.as_str() == read_only_name).then_some(name))
     }
 
@@ -185,7 +213,11 @@ impl Policies {
         }
     }
 
-    pub(crate) fn apply(&mut self, state: &mut State, change: PolicyChange) -> Result<Outcome, Rejection> {
+    pub(crate) fn apply(
+        &mut self,
+        state: &mut Draft<'_>,
+        change: PolicyChange,
+    ) -> Result<Outcome, Rejection> {
         let PolicyChange {
             endpoint,
             before,
@@ -256,18 +288,22 @@ impl Policies {
     }
 
     /// Runs after each change of the state. Only branches with readers can get further changes.
-    pub(crate) fn maintain(&mut self, state: &mut State) {
-        self.follow_endpoints(state);
-        readers::maintain(&mut self.0, state);
-        self.0.retain(|_, rows| {
+    pub(crate) fn maintain(&mut self, state: &mut Draft<'_>) {
+        let scope = state.scope();
+        self.follow_endpoints(state, &scope);
+        readers::maintain(self, state, &scope);
+        scope.retain_timelines(&mut self.0, |timeline, rows| {
             rows.retain(|_, row| row.is_reader || !is_default(&row.policy));
+            self.1.extend(is_notable(rows).then_some(*timeline));
             !rows.is_empty()
         });
+        self.1.retain(|id| self.0.get(id).is_some_and(is_notable));
     }
 
-    fn follow_endpoints(&mut self, state: &State) {
+    fn follow_endpoints(&mut self, state: &Draft<'_>, scope: &Scope) {
         let mut strays = Vec::new();
-        for (&timeline, rows) in &mut self.0 {
+        for timeline in scope.timelines(&self.0) {
+            let rows = self.0.entry(timeline).or_default();
             let gone = rows.extract_if(.., |name, row| {
                 let endpoint = state
                     .timeline(row.tenant, timeline)
@@ -293,9 +329,10 @@ impl Policies {
     }
 
     /// Removes the rows of tenants that `state` does not have.
-    pub(crate) fn settle(&mut self, state: &State) {
-        self.0
-            .retain(|_, rows| rows.values().any(|row| state.tenants.contains_key(&row.tenant)));
+    pub(crate) fn settle(&mut self, state: &State, scope: &Scope) {
+        scope.retain_timelines(&mut self.0, |_, rows| {
+            rows.values().any(|row| state.tenants.contains_key(&row.tenant))
+        });
     }
 
     /// The read-only names of `other` are chosen again, because they may have been taken meanwhile.

@@ -1,10 +1,11 @@
 //! Decides when the leader takes each [planned](crate::plan) step. Times are measured from any fixed instant.
 //!
-//! The plan is made anew after each change, so a new leader simply plans what is left. A step that fails, or is still in progress
+//! A tenant's plan is made anew after each change, so a new leader simply plans what is left. A step that fails, or is still in progress
 //! on its node, is repeated with growing pauses for as long as it is planned. Steps on one object of one node never overlap, and
 //! [fencing tokens](lakebed_types::fence) extend that order to calls that were given up or made by an earlier leader.
 
 mod lanes;
+mod plans;
 #[cfg(test)]
 mod tests;
 mod tokens;
@@ -13,10 +14,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use lakebed_types::fence::FencingToken;
+use lakebed_types::{NodeId, TenantId};
 
-use crate::plan::{Action, timed_out};
-use crate::{Condition, Conditions, Intent, Observed, State, plan};
+use crate::plan::{Action, plan_tenants, timed_out_in};
+use crate::{Condition, Conditions, Intent, Observed, State, Tenant};
 use lanes::{Lanes, lane};
+pub use plans::Plans;
 use tokens::{Held, Tokens};
 
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
@@ -31,14 +34,27 @@ pub fn due(
     conditions: &Conditions,
     unix_micros: i64,
 ) -> (Vec<Intent>, Option<Duration>) {
-    let (expired, deadline) = timed_out(state, unix_micros);
-    let mut planned = plan(state, observed);
+    let (planned, deadline) = due_in(state, state.tenants.iter(), (observed, conditions), unix_micros);
+    (planned, deadline.map(|at| remaining(at, unix_micros)))
+}
+
+fn due_in<'a>(
+    state: &State,
+    tenants: impl Iterator<Item = (&'a TenantId, &'a Tenant)> + Clone,
+    (observed, conditions): (&Observed, &Conditions),
+    unix_micros: i64,
+) -> (Vec<Intent>, Option<i64>) {
+    let (expired, deadline) = timed_out_in(tenants.clone(), unix_micros);
+    let mut planned = plan_tenants(state, observed, tenants);
     planned.extend(expired);
     planned.retain(
         |intent| !matches!(intent, Intent::Call(call) if conditions.of(call.node) == Condition::Gone),
     );
-    let remaining = deadline.map(|at| Duration::from_micros(at.abs_diff(unix_micros)).min(CLOCK_INTERVAL));
-    (planned, remaining)
+    (planned, deadline)
+}
+
+fn remaining(deadline: i64, unix_micros: i64) -> Duration {
+    Duration::from_micros(deadline.saturating_sub(unix_micros).max(0).unsigned_abs()).min(CLOCK_INTERVAL)
 }
 
 /// A step that has started. It must be handed back to [`Scheduler::finish`].
@@ -47,6 +63,7 @@ pub struct Step {
     /// What to do.
     pub intent: Intent,
     held: Held,
+    owner: Owner,
 }
 
 impl Step {
@@ -81,14 +98,32 @@ pub struct Retry<E> {
     due: Duration,
 }
 
+/// The tenant whose plan has a step. None in a plan for all tenants.
+type Owner = Option<TenantId>;
+/// Since when a step may start, and a serial number.
+type Place = (Duration, u64);
+
+/// The last plan of one owner.
+#[derive(Debug, Default)]
+struct Plan {
+    /// Those that have started are no longer at their place.
+    steps: Vec<(Intent, Place)>,
+    retried: BTreeSet<Intent>,
+}
+
 /// The steps of one leader in one term.
 #[derive(Debug)]
 pub struct Scheduler<E> {
     lanes: Lanes,
     tokens: Tokens,
     retries: BTreeMap<Intent, Retry<E>>,
-    /// Since when each step has been waiting for its lane.
-    queued: BTreeMap<Intent, Duration>,
+    plans: BTreeMap<Owner, Plan>,
+    /// The steps that wait at each node, as positions in the plans. First come, first served, so that neither new steps nor one
+    /// that keeps failing starve the others.
+    queues: BTreeMap<Option<NodeId>, BTreeMap<Place, (Owner, usize)>>,
+    serial: u64,
+    /// The tenants that have to be planned again, because a step has ended.
+    ended: BTreeSet<TenantId>,
 }
 
 impl<E> Default for Scheduler<E> {
@@ -97,7 +132,10 @@ impl<E> Default for Scheduler<E> {
             lanes: Lanes::default(),
             tokens: Tokens::default(),
             retries: BTreeMap::new(),
-            queued: BTreeMap::new(),
+            plans: BTreeMap::new(),
+            queues: BTreeMap::new(),
+            serial: 0,
+            ended: BTreeSet::new(),
         }
     }
 }
@@ -105,38 +143,77 @@ impl<E> Default for Scheduler<E> {
 impl<E> Scheduler<E> {
     /// Starts those of the planned steps that may start now.
     pub fn start(&mut self, planned: Vec<Intent>, now: Duration) -> Vec<Step> {
-        if !self.retries.is_empty() {
-            let planned: BTreeSet<&Intent> = planned.iter().collect();
-            self.retries.retain(|intent, _| planned.contains(intent));
-        }
-        // First come, first served, so that neither new steps nor one that keeps failing starve the others.
-        let queued = std::mem::take(&mut self.queued);
-        let since = |intent: &Intent| {
-            let retry = self.retries.get(intent).map(|retry| retry.due);
-            retry.or_else(|| queued.get(intent).copied()).unwrap_or(now)
-        };
-        let mut planned: Vec<_> = planned
-            .into_iter()
-            .map(|intent| (since(&intent), intent))
-            .collect();
-        planned.sort_by_key(|(since, _)| *since);
-        let mut started = Vec::new();
-        for (since, intent) in planned.into_iter().filter(|(since, _)| *since <= now) {
-            if self.lanes.take(&intent) {
-                started.push(self.step(intent));
-            } else {
-                self.queued.insert(intent, since);
-            }
-        }
-        started
+        self.replace(None, planned, now);
+        self.start_due(now)
     }
 
-    fn step(&self, intent: Intent) -> Step {
+    /// Steps that stay in the plan keep their turn.
+    fn replace(&mut self, owner: Owner, planned: Vec<Intent>, now: Duration) {
+        let Plan { steps, mut retried } = self.plans.remove(&owner).unwrap_or_default();
+        let waiting = steps
+            .into_iter()
+            .filter(|(intent, place)| self.dequeue(intent, *place));
+        let waiting = BTreeMap::from_iter(waiting);
+        if !retried.is_empty() {
+            let planned: BTreeSet<&Intent> = planned.iter().collect();
+            for over in retried.extract_if(.., |intent| !planned.contains(intent)) {
+                self.retries.remove(&over);
+            }
+        }
+        let mut steps = Vec::new();
+        for (position, intent) in planned.into_iter().enumerate() {
+            let retry = self.retries.get(&intent).map(|retry| retry.due);
+            self.serial += 1;
+            let place = (
+                retry.or(waiting.get(&intent).map(|it| it.0)).unwrap_or(now),
+                self.serial,
+            );
+            self.queues
+                .entry(lane(&intent).0)
+                .or_default()
+                .insert(place, (owner, position));
+            steps.push((intent, place));
+        }
+        if !steps.is_empty() {
+            self.plans.insert(owner, Plan { steps, retried });
+        }
+    }
+
+    fn dequeue(&mut self, intent: &Intent, place: Place) -> bool {
+        let queue = self.queues.get_mut(&lane(intent).0);
+        queue.is_some_and(|queue| queue.remove(&place).is_some())
+    }
+
+    /// Starts the steps whose turn has come. The tenants of those that have ended must have been planned again.
+    pub fn start_due(&mut self, now: Duration) -> Vec<Step> {
+        let mut started = BTreeMap::new();
+        for (node, queue) in &self.queues {
+            for (place, (owner, position)) in queue.range(..=(now, u64::MAX)) {
+                if self.lanes.is_full(*node) {
+                    break;
+                } else if self.lanes.take(&self.plans[owner].steps[*position].0) {
+                    started.insert(*place, (*owner, *position));
+                }
+            }
+        }
+        started.into_values().map(|step| self.step(step)).collect()
+    }
+
+    /// Takes a step out of its queue.
+    fn step(&mut self, (owner, position): (Owner, usize)) -> Step {
+        let (intent, place) = self.plans[&owner].steps[position].clone();
+        self.dequeue(&intent, place);
         let held = match &intent {
             Intent::Call(call) => self.tokens.get(call.node),
             Intent::Propose(_) => Held::default(),
         };
-        Step { intent, held }
+        Step { intent, held, owner }
+    }
+
+    /// The steps of the last plans, whether or not they have started.
+    pub fn planned(&self) -> impl Iterator<Item = &Intent> {
+        let steps = self.plans.values().flat_map(|plan| &plan.steps);
+        steps.map(|(intent, _)| intent)
     }
 
     /// As [`finish`](Self::finish), for a caller that will not plan again at once. If a shard has been told of one timeline,
@@ -150,28 +227,29 @@ impl<E> Scheduler<E> {
         now: Duration,
     ) -> Option<Step> {
         let (ended, is_done) = (step.intent.clone(), matches!(completion, Completion::Done));
+        let owner = step.owner;
         self.finish(step, completion, now);
         // A step that was running during the last plan is queued behind itself.
-        self.queued.remove(&ended);
+        let steps = &self.plans.get(&owner)?.steps;
+        if let Some(&(_, place)) = steps.iter().find(|(intent, _)| *intent == ended) {
+            self.dequeue(&ended, place);
+        }
         if !is_done || !is_creation_on_shard(&ended) {
             return None;
         }
         let (node, freed) = lane(&ended);
-        let candidates = self
-            .queued
-            .iter()
-            .filter(|(intent, _)| lane(intent).0 == node && self.lanes.is_free(intent));
+        let waiting = self.queues.get(&node)?.range(..=(now, u64::MAX));
+        let mut waiting = waiting.map(|(_, step)| (*step, &self.plans[&step.0].steps[step.1].0));
         // If the node's oldest step is any other, the place stays free for it.
-        let next = candidates.min_by_key(|(_, since)| **since)?.0.clone();
-        if lane(&next).1 != freed || !is_creation_on_shard(&next) || !self.lanes.take(&next) {
-            return None;
-        }
-        self.queued.remove(&next);
-        Some(self.step(next))
+        let (step, next) = waiting.find(|(_, intent)| self.lanes.is_free(intent))?;
+        (lane(next).1 == freed && is_creation_on_shard(next) && self.lanes.take(next))
+            .then(|| self.step(step))
     }
 
     /// Records the end of a step.
-    pub fn finish(&mut self, Step { intent, held }: Step, completion: Completion<E>, now: Duration) {
+    pub fn finish(&mut self, step: Step, completion: Completion<E>, now: Duration) {
+        let Step { intent, held, owner } = step;
+        self.ended.extend(owner);
         self.lanes.leave(&intent);
         let mut replace_token = |token| match &intent {
             Intent::Call(call) if call.action.is_fenced() => self.tokens.replace(call.node, held, token),
@@ -187,6 +265,11 @@ impl<E> Scheduler<E> {
                 let earlier = self.retries.get(&intent).map_or(0, |retry| retry.attempts);
                 let due = now + (FIRST_PAUSE * (1 << earlier.min(10))).min(LONGEST_PAUSE);
                 let attempts = earlier.saturating_add(1);
+                self.plans
+                    .entry(owner)
+                    .or_default()
+                    .retried
+                    .insert(intent.clone());
                 self.retries.insert(
                     intent,
                     Retry {

@@ -13,6 +13,7 @@ use lakebed_types::{TenantId, TimelineId};
 use serde::{Deserialize, Serialize};
 
 use crate::compat::{self, SINCE};
+use crate::index::Draft;
 use crate::{Name, Outcome, Rejection, State, drains};
 use names::BranchUpdate;
 use snapshots::{Keep, NewSnapshot};
@@ -37,7 +38,7 @@ pub struct BranchRef {
 }
 
 impl BranchRef {
-    fn check(&self, state: &mut State) -> Result<(), Rejection> {
+    fn check(&self, state: &mut Draft<'_>) -> Result<(), Rejection> {
         match crate::apply::named(state.tenant_mut(self.tenant)?, &self.name)? == self.timeline {
             true => Ok(()),
             false => Err(Rejection::OtherTimeline(self.name.clone())),
@@ -81,7 +82,7 @@ pub enum RecordChange {
 }
 
 impl RecordChange {
-    pub(crate) fn apply(self, state: &mut State) -> Result<Outcome, Rejection> {
+    pub(crate) fn apply(self, state: &mut Draft<'_>) -> Result<Outcome, Rejection> {
         if state.cluster.is_none() {
             return Err(Rejection::UpgradeIncomplete);
         }
@@ -114,13 +115,16 @@ impl State {
     pub fn records_since(&self) -> Option<i64> {
         SINCE.get(self, ())
     }
+}
 
+impl Draft<'_> {
     /// Raises the format to 8.
     pub(crate) fn begin_records(&mut self) -> Outcome {
         if self.records_since().is_some() {
             return Outcome::Unchanged;
         }
         let now = self.clock_unix_micros;
+        self.touch_all();
         SINCE.set(self, (), &now);
         Outcome::Applied
     }

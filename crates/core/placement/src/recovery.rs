@@ -142,7 +142,9 @@ pub fn adapt(
     }
     // The new shards of an unfinished split may have no layers as old as the end of the uploaded WAL.
     for (tenant, _) in &restored {
-        state.abort_split(*tenant).expect("the tenant exists");
+        crate::index::Draft::new(state, None)
+            .abort_split(*tenant)
+            .expect("the tenant exists");
     }
     place(
         state,

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use lakebed_types::{Generation, Lsn, NodeId, TenantId, TimelineId};
 use serde::{Deserialize, Serialize};
 
+use crate::index::Draft;
 use crate::lake::{Claim, CopyEntry, CopyState, Job, LakeRejection};
 use crate::records::RecordChange;
 use crate::records::lake::LakeRecordChange;
@@ -125,7 +126,11 @@ impl Renewals {
             .ok_or_else(|| LakeRejection::Superseded.into())
     }
 
-    pub(crate) fn apply(&mut self, state: &mut State, change: RenewalChange) -> Result<Outcome, Rejection> {
+    pub(crate) fn apply(
+        &mut self,
+        state: &mut Draft<'_>,
+        change: RenewalChange,
+    ) -> Result<Outcome, Rejection> {
         let now = state.clock_unix_micros;
         match change {
             RenewalChange::Create(create, every_seconds) => {
@@ -256,7 +261,7 @@ impl Renewal {
             .is_some_and(|root| !is_running(state, root.claim))
     }
 
-    fn order(&mut self, state: &mut State, id: u64) -> Result<Outcome, Rejection> {
+    fn order(&mut self, state: &mut Draft<'_>, id: u64) -> Result<Outcome, Rejection> {
         let (name, job) = state.job_to_stay(id)?;
         if job.paused {
             return Err(LakeRejection::Paused(name.clone()).into());
@@ -274,7 +279,7 @@ impl Renewal {
 
     fn begin(
         &mut self,
-        state: &mut State,
+        state: &mut Draft<'_>,
         claim: Claim,
         timeline: TimelineId,
         safekeepers: BTreeSet<NodeId>,
@@ -310,9 +315,9 @@ impl Renewal {
     }
 
     /// Nothing can have branched from an incomplete root. After a recovery it may have been complete, and is then left alone.
-    fn discard(&mut self, state: &mut State) {
+    fn discard(&mut self, state: &mut Draft<'_>) {
         if let Some(root) = self.root.take().filter(|root| !root.is_filled)
-            && let Some(tenant) = state.tenants.get_mut(&root.tenant)
+            && let Some(tenant) = state.get_mut(root.tenant)
             && tenant.children(root.timeline).count() == 0
         {
             fill::discard(tenant, root.timeline);

@@ -11,14 +11,14 @@ mod shards;
 
 use std::collections::BTreeSet;
 
-use lakebed_types::NodeId;
+use lakebed_types::{NodeId, TenantId};
 
 use crate::change::{Change, ShardMove};
 use crate::choose::ExtraLoads;
 use crate::command::Command;
 use crate::liveness::{Condition, Conditions};
 use crate::plan::Observed;
-use crate::state::{Evacuation, NodeRole, State};
+use crate::state::{Evacuation, NodeRole, State, Tenant, Timeline};
 
 /// The most moves in one command.
 pub const MAX_MOVES: usize = 1000;
@@ -40,6 +40,16 @@ pub fn weighted_repair(
         return Vec::new();
     }
     let automatic = automatic && !is_suspended(state, conditions);
+    commands(state, observed, conditions, automatic, extra)
+}
+
+fn commands(
+    state: &State,
+    observed: &Observed,
+    conditions: &Conditions,
+    automatic: bool,
+    extra: Option<&ExtraLoads>,
+) -> Vec<Command> {
     let mut commands = shards::plan(state, observed, conditions, automatic, extra);
     commands.extend(safekeepers::plan(state, conditions, automatic));
     let loads = state.loads();
@@ -104,5 +114,53 @@ pub fn spread_preview(state: &State, conditions: &Conditions, extra: &ExtraLoads
     shards::preview(state, conditions, Some(extra))
 }
 
+impl Tenant {
+    /// A copy with one timeline for each way in which its timelines are placed.
+    fn placement(&self) -> Tenant {
+        let mut seen = BTreeSet::new();
+        let distinct = self.timelines.iter().filter(|(_, it)| {
+            it.is_changing() || seen.insert((it.state, &it.safekeepers.current, &it.leaving, it.pinned))
+        });
+        Tenant {
+            name: self.name.clone(),
+            shards: self.shards.clone(),
+            split: self.split.clone(),
+            former: self.former.clone(),
+            branches: Default::default(),
+            timelines: distinct.map(|(id, it)| (*id, it.clone())).collect(),
+            secondaries: self.secondaries.clone(),
+            encryption: None,
+            ..*self
+        }
+    }
+}
+
+/// Whether a shard is being attached or safekeepers are changing. That holds back repairs, also those of other tenants.
+pub fn is_in_motion(id: TenantId, tenant: &Tenant, observed: &Observed, conditions: &Conditions) -> bool {
+    shards::is_attaching(id, tenant, observed, conditions)
+        || tenant.timelines.values().any(Timeline::is_changing)
+}
+
+/// Whether a change of these tenants may call for a [`repair`]. The last one must have been empty and not
+/// [suspended](is_suspended), with no tenant [in motion](is_in_motion), and nodes and conditions must be the same.
+pub fn is_needed(
+    state: &State,
+    tenants: &BTreeSet<TenantId>,
+    observed: &Observed,
+    conditions: &Conditions,
+    automatic: bool,
+) -> bool {
+    let copy = |id: &TenantId| Some((*id, state.tenants.get(id)?.placement()));
+    // Without the other tenants, no budget is used up, so this part gets every repair that it would get among them.
+    let part = State {
+        nodes: state.nodes.clone(),
+        tenants: tenants.iter().filter_map(copy).collect(),
+        ..State::default()
+    };
+    let mut all = part.tenants.iter();
+    all.any(|(id, tenant)| is_in_motion(*id, tenant, observed, conditions))
+        || is_suspended(&part, conditions)
+        || !commands(&part, observed, conditions, automatic, None).is_empty()
+}
 #[cfg(test)]
 mod tests;

@@ -16,6 +16,7 @@ use crate::expiry::{Expiries, ExpiryChange};
 use crate::exposure::{EXPOSURE_FORMAT, Exposure, Exposures};
 use crate::followers::{Edit, FollowerChange, Followers, SCOPE_FORMAT};
 use crate::history::{Events, History, Pending};
+use crate::index::{Draft, Index, Scope};
 use crate::limits::TOO_MANY_COMPUTES;
 use crate::limits::{LimitChange, TenantLimits};
 use crate::operation::{Effect, OperationChange, Operations};
@@ -132,7 +133,7 @@ struct Rows {
 
 impl Rows {
     /// Removes the rows of tenants that `state` does not have.
-    fn settle(&mut self, state: &State) {
+    fn settle(&mut self, state: &State, scope: &Scope) {
         let Rows {
             history,
             operations,
@@ -147,17 +148,17 @@ impl Rows {
             owners,
             exposures,
         } = self;
-        exposures.settle(state);
-        history.settle(state);
-        owners.settle(state);
-        limits.settle(state, owners);
+        exposures.settle(state, scope);
+        history.settle(state, scope);
+        owners.settle(state, scope);
+        limits.settle(state, scope, owners);
         followers.settle(state);
         renewals.settle(state);
-        platforms.settle(state);
+        platforms.settle(state, scope);
         operations.settle(state);
-        takeovers.settle(state);
-        policies.settle(state);
-        ancestry.settle(state);
+        takeovers.settle(state, scope);
+        policies.settle(state, scope);
+        ancestry.settle(state, scope);
         expiries.settle(state, operations);
     }
 
@@ -334,6 +335,24 @@ impl Tables {
 
     /// [`Replicated::apply`], for a caller that keeps the state separately.
     pub fn apply(&mut self, state: &mut State, entry: &LogEntry) -> Result<Outcome, Rejection> {
+        self.apply_to(&mut Draft::new(state, None), entry)
+    }
+
+    /// As [`apply`](Self::apply), but visits only the tenants that change. `index` must be of `state`, and follows it.
+    pub fn apply_indexed(
+        &mut self,
+        state: &mut State,
+        index: &mut Index,
+        entry: &LogEntry,
+    ) -> Result<Outcome, Rejection> {
+        let mut draft = Draft::new(state, Some(index));
+        let outcome = self.apply_to(&mut draft, entry);
+        let changed = draft.finish();
+        index.follow(state, changed);
+        outcome
+    }
+
+    fn apply_to(&mut self, state: &mut Draft<'_>, entry: &LogEntry) -> Result<Outcome, Rejection> {
         if let Some(Command::Change(Change::Endpoint(change))) = command_of(entry) {
             self.rows.policies.permits(change)?;
         }
@@ -346,7 +365,11 @@ impl Tables {
         outcome
     }
 
-    fn apply_with_ancestors(&mut self, state: &mut State, entry: &LogEntry) -> Result<Outcome, Rejection> {
+    fn apply_with_ancestors(
+        &mut self,
+        state: &mut Draft<'_>,
+        entry: &LogEntry,
+    ) -> Result<Outcome, Rejection> {
         let command = command_of(entry).filter(|_| self.is_enabled());
         let Some((tenant, parent)) =
             command.and_then(|command| self.rows.ancestry.deleted_parent(state, command))
@@ -360,7 +383,7 @@ impl Tables {
         outcome
     }
 
-    fn apply_entry(&mut self, state: &mut State, entry: &LogEntry) -> Result<Outcome, Rejection> {
+    fn apply_entry(&mut self, state: &mut Draft<'_>, entry: &LogEntry) -> Result<Outcome, Rejection> {
         self.rows.followers.permits(entry)?;
         self.rows.limits.permits(state, &self.rows.operations, entry)?;
         let pending = Pending::of(state, entry);
@@ -375,10 +398,10 @@ impl Tables {
                     && let Command::Change(Change::Recover { state: encoded }) = &stamped.command
                     && state.cluster.is_some()
                 {
-                    let recover = |state: &mut State| crate::apply::recovery::apply(state, self, encoded);
+                    let recover = |state: &mut Draft<'_>| crate::apply::recovery::apply(state, self, encoded);
                     state.transition(stamped.at_unix_micros, true, recover)?
                 } else {
-                    entry.apply(state)?
+                    entry.apply_to(state)?
                 }
             }
         };
@@ -386,18 +409,19 @@ impl Tables {
             if let Some(pending) = pending.filter(|_| self.is_enabled()) {
                 self.rows.history.record(state, pending);
             }
+            let scope = state.scope();
             if self.format >= EXPOSURE_FORMAT {
                 let others = (&self.rows.owners, &self.rows.ancestry);
-                self.rows.exposures.record(state, others);
+                self.rows.exposures.record(state, &scope, others);
             }
-            self.rows.settle(state);
+            self.rows.settle(state, &scope);
         }
         Ok(outcome)
     }
 
     fn change(
         &mut self,
-        state: &mut State,
+        state: &mut Draft<'_>,
         at_unix_micros: i64,
         change: TableChange,
     ) -> Result<Outcome, Rejection> {
@@ -406,6 +430,12 @@ impl Tables {
             Some(_) => Ok(self.enable(state, change.format())),
             None => Err(Rejection::UpgradeIncomplete),
         })?;
+        // These change a tenant's rows, and perhaps nothing else of it.
+        match &change {
+            TableChange::Owner(tenant, ..) | TableChange::Limits(tenant, _) => state.touch(*tenant),
+            TableChange::Operation(change) => state.touch(change.operation.branch.tenant),
+            _ => {}
+        }
         match change {
             TableChange::Begin | TableChange::TrackExposure | TableChange::AdmitPostgres19 => Ok(enabled),
             TableChange::Branch(new) => self.add_branch(state, at_unix_micros, *new),
@@ -419,7 +449,7 @@ impl Tables {
                             timeline,
                             name,
                         };
-                        self.apply(state, &Effect::of(undelete).into_entry(at_unix_micros))
+                        self.apply_to(state, &Effect::of(undelete).into_entry(at_unix_micros))
                     }
                 };
                 self.rows.limits = limits;
@@ -493,7 +523,7 @@ impl Tables {
 
     fn add_branch(
         &mut self,
-        state: &mut State,
+        state: &mut Draft<'_>,
         at_unix_micros: i64,
         mut new: NewBranch,
     ) -> Result<Outcome, Rejection> {
@@ -504,7 +534,7 @@ impl Tables {
                     .owners
                     .check_room(state, (tenant, source), owner, (at_unix_micros, expires))?;
             }
-            let outcome = self.apply(state, &Effect::of(create).into_entry(at_unix_micros))?;
+            let outcome = self.apply_to(state, &Effect::of(create).into_entry(at_unix_micros))?;
             if let (Some(owner), Outcome::Applied) = (&owner, outcome) {
                 self.rows.owners.add_timeline(tenant, owner, timeline);
             }
@@ -512,7 +542,7 @@ impl Tables {
         })
     }
 
-    fn enable(&mut self, state: &mut State, format: u32) -> Outcome {
+    fn enable(&mut self, state: &mut Draft<'_>, format: u32) -> Outcome {
         if !self.is_enabled() {
             self.rows.history = Events::inferred(state);
         }
@@ -520,14 +550,17 @@ impl Tables {
         let format = format.max(self.format);
         match std::mem::replace(&mut self.format, format) == format {
             true => outcome,
-            false => Outcome::Applied,
+            false => {
+                state.touch_all();
+                Outcome::Applied
+            }
         }
     }
 
     /// What a recovery installs of these backed-up tables, along with the tenants of `part`.
     pub(crate) fn recovered_with(mut self, part: &State) -> Tables {
         if self.is_enabled() {
-            self.rows.settle(part);
+            self.rows.settle(part, &Scope::default());
             self.rows.recovered();
         } else {
             self.rows.history = Events::inferred(part);
@@ -536,7 +569,7 @@ impl Tables {
     }
 
     /// Replaces all rows by recovered ones. The format never falls.
-    pub(crate) fn replace(&mut self, state: &mut State, recovered: Tables) {
+    pub(crate) fn replace(&mut self, state: &mut Draft<'_>, recovered: Tables) {
         if self.is_enabled() || recovered.is_enabled() {
             self.enable(state, recovered.format);
             self.rows = recovered.rows;
@@ -544,7 +577,7 @@ impl Tables {
     }
 
     /// Adds the rows of tenants that an earlier recovery left out.
-    pub(crate) fn absorb(&mut self, state: &mut State, recovered: Tables) {
+    pub(crate) fn absorb(&mut self, state: &mut Draft<'_>, recovered: Tables) {
         if self.is_enabled() || recovered.is_enabled() {
             self.enable(state, recovered.format);
             self.rows.absorb(recovered.rows);

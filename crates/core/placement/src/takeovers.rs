@@ -13,6 +13,7 @@ use lakebed_types::{TenantId, Term, TimelineId};
 use serde::{Deserialize, Serialize};
 
 use crate::endpoint::{EndpointChange, EndpointName, Mode};
+use crate::index::{Draft, Scope};
 use crate::{Name, Outcome, Rejection, State};
 
 /// One period in which an endpoint belongs to an agent.
@@ -143,7 +144,11 @@ impl Takeovers {
         })
     }
 
-    pub(crate) fn apply(&mut self, state: &mut State, change: TakeoverChange) -> Result<Outcome, Rejection> {
+    pub(crate) fn apply(
+        &mut self,
+        state: &mut Draft<'_>,
+        change: TakeoverChange,
+    ) -> Result<Outcome, Rejection> {
         match change {
             TakeoverChange::Begin {
                 name,
@@ -187,9 +192,10 @@ impl Takeovers {
     }
 
     /// Removes the rows of timelines that `state` does not have.
-    pub(crate) fn settle(&mut self, state: &State) {
-        self.0
-            .retain(|timeline, takeover| state.timeline(takeover.tenant, *timeline).is_some());
+    pub(crate) fn settle(&mut self, state: &State, scope: &Scope) {
+        scope.retain_timelines(&mut self.0, |timeline, takeover| {
+            state.timeline(takeover.tenant, *timeline).is_some()
+        });
     }
 
     pub(crate) fn absorb(&mut self, other: Takeovers) {

@@ -12,6 +12,7 @@ use lakebed_types::{Lsn, TenantId, TimelineId};
 use serde::{Deserialize, Serialize};
 
 use crate::compat::{self, ORIGIN};
+use crate::index::Draft;
 use crate::{ClusterIdentity, Name, State, Tenant, Timeline};
 
 /// The format of a state that has origins, and of the log entries that create them.
@@ -56,7 +57,9 @@ impl State {
     pub fn has_branch_versions(&self) -> bool {
         compat::has_origins(self)
     }
+}
 
+impl Draft<'_> {
     pub(crate) fn inherit_origin(&mut self, child: TimelineId, parent: TimelineId, branch_lsn: Lsn) {
         if let Some(origin) = ORIGIN.get(self, parent) {
             ORIGIN.set(self, child, &Origin { branch_lsn, ..origin });

@@ -116,7 +116,9 @@ impl World {
     /// Makes a branch overdue, and returns the entry that completes its expiry.
     fn announce(&mut self, id: u8) -> ExpiryChange {
         self.0
-            .timeline_mut(TENANT, timeline_id(id))
+            .tenants
+            .get_mut(&TENANT)
+            .and_then(|it| it.timelines.get_mut(&timeline_id(id)))
             .unwrap()
             .expires_unix_micros = Some(1);
         self.expiry(id, ExpiryChange::Announce).unwrap();

@@ -6,10 +6,11 @@ use lakebed_types::{Lsn, NodeId, TenantId, TimelineId};
 
 use super::{Applied, MAX_SAFEKEEPERS, changed, deletion, importing_root};
 use crate::command::{Outcome, Rejection};
+use crate::index::Draft;
 use crate::name::Name;
 use crate::state::*;
 
-impl State {
+impl Draft<'_> {
     pub(super) fn create_branch(
         &mut self,
         id: TenantId,

@@ -8,7 +8,8 @@ use super::{Applied, JOIN_DEADLINE_SECONDS, JOIN_WITHIN_BYTES, MAX_TEXT_BYTES, c
 use crate::change::Change;
 use crate::cluster::{Cluster, MAX_CONTROLLERS, Member, StateVersion};
 use crate::command::{Command, Outcome, Rejection};
-use crate::state::{Evacuation, Node, RequestTag, State};
+use crate::index::Draft;
+use crate::state::{Evacuation, Node, RequestTag};
 
 /// Far more generations than one append to the Raft log can issue for a shard.
 const SKIPPED_GENERATIONS: u64 = 4096;
@@ -19,7 +20,7 @@ fn set<T: PartialEq>(place: &mut T, value: T) -> Applied {
     Ok(changed(differs))
 }
 
-impl State {
+impl Draft<'_> {
     pub(super) fn initialize(&mut self, id: String) -> Applied {
         if self.cluster.is_some() {
             return Ok(Outcome::Unchanged);
@@ -43,7 +44,11 @@ impl State {
     }
 
     pub(super) fn change(&mut self, change: Change) -> Applied {
-        let cluster = self.cluster.as_mut().ok_or(Rejection::UpgradeIncomplete)?;
+        if matches!(change, Change::Token(_)) {
+            self.touch_all();
+        }
+        let now = self.clock_unix_micros;
+        let cluster = self.cluster_mut().ok_or(Rejection::UpgradeIncomplete)?;
         match change {
             Change::SetStore { store } => set(&mut cluster.store, Some(store)),
             Change::SetController { id, member } => set_controller(cluster, id, member),
@@ -58,10 +63,11 @@ impl State {
             Change::Evacuate { node, evacuation } => self.evacuate(node, evacuation),
             Change::RemoveNode { node } => self.remove_node(node),
             Change::SetRebalancing { rebalancing } => {
-                if rebalancing && !cluster.rebalancing {
+                let outcome = set(&mut cluster.rebalancing, rebalancing)?;
+                if rebalancing && outcome == Outcome::Applied {
                     self.tenants.values_mut().for_each(|tenant| tenant.pinned = false);
                 }
-                set(&mut cluster.rebalancing, rebalancing)
+                Ok(outcome)
             }
             Change::SetSecondaries { tenant, wanted } => {
                 let secondaries = &mut self.tenant_to_stay(tenant)?.secondaries;
@@ -120,9 +126,9 @@ impl State {
                 timeline,
                 purge_unix_micros,
             } => self.purge(tenant, timeline, purge_unix_micros),
-            Change::Token(change) => cluster.tokens.change(change, self.clock_unix_micros),
+            Change::Token(change) => cluster.tokens.change(change, now),
             Change::Audit(change) => {
-                cluster.audit.change(change, self.clock_unix_micros);
+                cluster.audit.change(change, now);
                 Ok(Outcome::Applied)
             }
             Change::Endpoint(change) => self.change_endpoint(change),

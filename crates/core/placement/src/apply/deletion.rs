@@ -8,10 +8,11 @@ use lakebed_types::{TenantId, TimelineId};
 use super::Applied;
 use crate::ancestry::Ancestry;
 use crate::command::{Outcome, Rejection};
+use crate::index::Draft;
 use crate::name::Name;
-use crate::state::{DeletedBranch, State, Tenant, TenantState, TimelineState};
+use crate::state::{DeletedBranch, Tenant, TenantState, TimelineState};
 
-impl State {
+impl Draft<'_> {
     pub(super) fn soft_delete_tenant(&mut self, id: TenantId, purge_unix_micros: i64) -> Applied {
         let tenant = self.tenant_mut(id)?;
         // An unfinished import has nothing to restore.

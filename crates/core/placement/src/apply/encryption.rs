@@ -5,7 +5,7 @@ use lakebed_types::TenantId;
 use super::{Applied, changed};
 use crate::command::{Command, Outcome, Rejection};
 use crate::encryption::{Encryption, EncryptionChange, WrappedTenantKey};
-use crate::state::State;
+use crate::index::Draft;
 
 fn first(key: WrappedTenantKey, required: bool) -> Option<Encryption> {
     Some(Encryption {
@@ -17,7 +17,7 @@ fn first(key: WrappedTenantKey, required: bool) -> Option<Encryption> {
     })
 }
 
-impl State {
+impl Draft<'_> {
     pub(super) fn change_encryption(&mut self, change: EncryptionChange) -> Applied {
         match change {
             EncryptionChange::Create { create, key } => {

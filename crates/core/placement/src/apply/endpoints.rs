@@ -7,13 +7,13 @@ use lakebed_types::{TenantId, TimelineId};
 use super::{Applied, changed};
 use crate::command::{Command, Outcome, Rejection};
 use crate::endpoint::{Endpoint, EndpointChange, EndpointName, MAX_PER_BRANCH, Mode, Options};
-use crate::state::State;
+use crate::index::Draft;
 
 fn stored(options: Options) -> Option<Box<Options>> {
     (options != Options::default()).then(|| Box::new(options))
 }
 
-impl State {
+impl Draft<'_> {
     pub(crate) fn change_endpoint(&mut self, change: EndpointChange) -> Applied {
         match change {
             EndpointChange::Create {

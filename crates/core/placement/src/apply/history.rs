@@ -4,10 +4,11 @@ use lakebed_types::{TenantId, TimelineId};
 
 use super::Applied;
 use crate::command::{Outcome, Rejection};
+use crate::index::Draft;
 use crate::retention::Horizon;
-use crate::state::{State, TimelineState};
+use crate::state::TimelineState;
 
-impl State {
+impl Draft<'_> {
     pub(super) fn raise_horizon(&mut self, id: TenantId, timeline_id: TimelineId, to: Horizon) -> Applied {
         let tenant = self.tenant_mut(id)?;
         // The window may have been lifted while nodes were asked.

@@ -8,12 +8,13 @@ use crate::change::Change;
 use crate::command::{Command, Outcome, Rejection};
 use crate::encryption::EncryptionChange;
 use crate::endpoint::{Endpoint, EndpointName, Mode};
+use crate::index::Draft;
 use crate::lake::{
     Claim, CopyEntry, CopyState, CopyStep, Halt, Job, Lake, LakeChange, LakeRejection, MAX_JOBS,
     MAX_SPECS_BYTES, MaskKey,
 };
 use crate::name::Name;
-use crate::state::{State, TenantState, TimelineState};
+use crate::state::{TenantState, TimelineState};
 
 /// The errors of failed copies share this much of the state.
 const MAX_REASONS_BYTES: usize = 1 << 20;
@@ -30,7 +31,7 @@ const LIBRARY_SETTINGS: [&str; 3] = [
     "extension_control_path",
 ];
 
-impl State {
+impl Draft<'_> {
     pub(crate) fn change_lake(&mut self, change: LakeChange) -> Applied {
         match change {
             LakeChange::Create {
@@ -77,7 +78,7 @@ impl State {
     }
 
     fn lake_mut(&mut self) -> Result<&mut Lake, Rejection> {
-        let cluster = self.cluster.as_mut().ok_or(Rejection::UpgradeIncomplete)?;
+        let cluster = self.cluster_mut().ok_or(Rejection::UpgradeIncomplete)?;
         Ok(&mut cluster.lake)
     }
 
@@ -257,9 +258,7 @@ impl State {
         };
         self.end_copy(id, CopyState::Waiting)?;
         let now = self.clock_unix_micros;
-        if let Some((target, tenant)) =
-            target.and_then(|target| Some((target, self.tenants.get_mut(&target)?)))
-        {
+        if let Some((target, tenant)) = target.and_then(|target| Some((target, self.get_mut(target)?))) {
             tenant.protected = false;
             tenant
                 .timelines
@@ -298,7 +297,7 @@ impl State {
     }
 
     fn target_endpoints(&mut self, tenant: TenantId) -> impl Iterator<Item = &mut Endpoint> {
-        let timelines = self.tenants.get_mut(&tenant).into_iter();
+        let timelines = self.get_mut(tenant).into_iter();
         let timelines = timelines.flat_map(|tenant| tenant.timelines.values_mut());
         timelines.flat_map(|timeline| timeline.endpoints.values_mut())
     }
@@ -409,10 +408,6 @@ impl State {
                 true => self.remove_job(id)?,
                 false => self.restart_job(id)?,
             };
-        }
-        if let Some(cluster) = &mut self.cluster {
-            let tenants = &self.tenants;
-            cluster.lake.tenants.retain(|id, _| tenants.contains_key(id));
         }
         crate::records::lake::settle(self);
         Ok(())

@@ -2,10 +2,11 @@
 
 use super::{Applied, MAX_TEXT_BYTES, changed};
 use crate::command::{Outcome, Rejection};
+use crate::index::{Draft, Leases};
 use crate::name::Name;
-use crate::state::{Lease, State};
+use crate::state::Lease;
 
-impl State {
+impl Draft<'_> {
     pub(super) fn acquire_lease(&mut self, name: Name, holder: String, micros: u32) -> Applied {
         if holder.is_empty() || holder.len() > MAX_TEXT_BYTES {
             return Err(Rejection::Invalid(
@@ -13,7 +14,8 @@ impl State {
             ));
         }
         let now = self.clock_unix_micros;
-        self.leases.retain(|_, lease| lease.expires_unix_micros > now);
+        self.leases_mut()
+            .retain(|_, lease| lease.expires_unix_micros > now);
         if let Some(held) = self.leases.get(&name).filter(|lease| lease.holder != holder) {
             return Err(Rejection::LeaseHeld {
                 name,
@@ -21,7 +23,7 @@ impl State {
             });
         }
         let expires_unix_micros = now.saturating_add(i64::from(micros));
-        self.leases.insert(
+        self.leases_mut().insert(
             name,
             Lease {
                 holder,
@@ -33,6 +35,10 @@ impl State {
 
     pub(super) fn release_lease(&mut self, name: Name, holder: String) -> Applied {
         let now = self.clock_unix_micros;
+        // A tenant that is abandoned loses its mask key.
+        if crate::compat::is_aftermath(&name) {
+            self.touch_all();
+        }
         match self.leases.get(&name) {
             None => Ok(Outcome::Unchanged),
             Some(lease) if lease.holder != holder && lease.expires_unix_micros > now => {
@@ -41,7 +47,7 @@ impl State {
                     holder: lease.holder.clone(),
                 })
             }
-            Some(_) => Ok(changed(self.leases.remove(&name).is_some())),
+            Some(_) => Ok(changed(self.leases_mut().remove(&name).is_some())),
         }
     }
 }

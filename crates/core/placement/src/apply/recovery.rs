@@ -8,6 +8,7 @@ use super::{Applied, changed};
 use crate::change::Change;
 use crate::command::{Outcome, Rejection};
 use crate::compat::{self, LEFT_OUT};
+use crate::index::Draft;
 use crate::name::Name;
 use crate::recovery::aftermath;
 use crate::replicated::{Replicated, Tables};
@@ -41,7 +42,8 @@ impl Change {
 }
 
 /// The proposer checks the records. A check here could reject an entry that members of an earlier release have applied.
-pub(crate) fn apply(state: &mut State, tables: &mut Tables, encoded: &str) -> Applied {
+pub(crate) fn apply(state: &mut Draft<'_>, tables: &mut Tables, encoded: &str) -> Applied {
+    state.touch_all();
     if let Ok((Addition { add_tenants }, backed_up)) = Tables::decode_beside(encoded.as_bytes()) {
         return add(state, tables, add_tenants, backed_up);
     }
@@ -61,7 +63,7 @@ pub(crate) fn apply(state: &mut State, tables: &mut Tables, encoded: &str) -> Ap
     // The recovery may have discarded timelines.
     compat::prune_timeline_records(&mut recovered);
     let rows = backed_up.recovered_with(&recovered);
-    *state = recovered;
+    **state = recovered;
     tables.replace(state, rows);
     Ok(Outcome::Applied)
 }
@@ -70,7 +72,7 @@ fn invalid() -> Rejection {
     Rejection::Invalid("the recovered state is not valid")
 }
 
-fn add(state: &mut State, tables: &mut Tables, mut part: State, backed_up: Tables) -> Applied {
+fn add(state: &mut Draft<'_>, tables: &mut Tables, mut part: State, backed_up: Tables) -> Applied {
     let mut lake = part.cluster.take().ok_or_else(invalid)?.lake;
     part.tenants
         .retain(|id, _| !state.tenants.contains_key(id) && LEFT_OUT.remove(state, *id));

@@ -11,6 +11,7 @@ use lakebed_types::{Generation, NodeId, TenantId, TimelineId};
 
 use super::{Applied, MAX_SAFEKEEPERS, changed};
 use crate::command::{Outcome, Rejection};
+use crate::index::Draft;
 use crate::state::*;
 
 fn next(generation: Generation) -> Result<Generation, Rejection> {
@@ -20,7 +21,7 @@ fn next(generation: Generation) -> Result<Generation, Rejection> {
     ))
 }
 
-impl State {
+impl Draft<'_> {
     /// The timeline, if a change to these safekeepers may begin from generation `from` on.
     fn changeable(
         &mut self,

@@ -4,10 +4,11 @@ use lakebed_types::{ImageBounds, TenantId};
 
 use super::{Applied, changed};
 use crate::command::Rejection;
+use crate::index::Draft;
 use crate::retention::Retention;
-use crate::state::{State, Tenant, TenantState};
+use crate::state::{Tenant, TenantState};
 
-impl State {
+impl Draft<'_> {
     pub(super) fn set_retention(&mut self, id: TenantId, retention: Retention) -> Applied {
         let before = std::mem::replace(&mut self.tenant_to_stay(id)?.retention, retention);
         Ok(changed(before != retention))

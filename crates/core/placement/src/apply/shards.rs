@@ -10,9 +10,10 @@ use lakebed_types::{Generation, NodeId, ShardCount, ShardIdentity, ShardIndex, T
 use super::{Applied, changed, raise_generation};
 use crate::change::ShardMove;
 use crate::command::{Outcome, Rejection};
+use crate::index::Draft;
 use crate::state::*;
 
-impl State {
+impl Draft<'_> {
     pub(super) fn move_shard(&mut self, id: TenantId, index: ShardIndex, to: NodeId) -> Applied {
         self.all_registered([&to], NodeRole::Pageserver)?;
         let draining = self.is_draining(to);
@@ -38,7 +39,7 @@ impl State {
         self.all_registered(moves.iter().map(|planned| &planned.to), NodeRole::Pageserver)?;
         let mut moved = false;
         for planned in moves.iter().filter(|planned| planned.from != planned.to) {
-            let Some(tenant) = self.tenants.get_mut(&planned.tenant) else {
+            let Some(tenant) = self.get_mut(planned.tenant) else {
                 continue;
             };
             change_owners(tenant, |tenant| {
@@ -64,7 +65,7 @@ impl State {
         )?;
         let mut placed = false;
         for &(id, index, node) in secondaries {
-            let Some(tenant) = self.tenants.get_mut(&id) else {
+            let Some(tenant) = self.get_mut(id) else {
                 continue;
             };
             let (Some(owner), Some(known)) = (tenant.shards.get(usize::from(index)), &mut tenant.secondaries)

@@ -10,8 +10,9 @@ use super::branches::named;
 use crate::branch_point::family;
 use crate::compat::ORIGIN;
 use crate::endpoint::Mode;
+use crate::index::Draft;
 use crate::versions::Origin;
-use crate::{ClusterIdentity, Name, Outcome, Rejection, State, Tenant, TimelineState, fill};
+use crate::{ClusterIdentity, Name, Outcome, Rejection, Tenant, TimelineState, fill};
 
 /// An import that is not finished after this long expires.
 const IMPORT_MICROS: i64 = 3_600_000_000;
@@ -65,7 +66,7 @@ pub enum UpgradeStep {
 }
 
 impl UpgradeStep {
-    pub(crate) fn apply(self, state: &mut State, id: TenantId, timeline: TimelineId) -> Applied {
+    pub(crate) fn apply(self, state: &mut Draft<'_>, id: TenantId, timeline: TimelineId) -> Applied {
         if state.cluster.is_none() {
             return Err(Rejection::UpgradeIncomplete);
         }
@@ -137,7 +138,7 @@ fn is_successor(old: ClusterIdentity, new: ClusterIdentity) -> bool {
 }
 
 fn begin(
-    state: &mut State,
+    state: &mut Draft<'_>,
     (id, timeline): (TenantId, TimelineId),
     name: Name,
     from @ (parent, branch_lsn, _): (TimelineId, Lsn, Lsn),
@@ -162,7 +163,7 @@ fn begin(
     Ok(Outcome::Applied)
 }
 
-pub(super) fn abort(state: &mut State, id: TenantId, timeline: TimelineId) -> Applied {
+pub(super) fn abort(state: &mut Draft<'_>, id: TenantId, timeline: TimelineId) -> Applied {
     let tenant = state.tenant_mut(id)?;
     let found = tenant.timelines.get(&timeline);
     let is_unfinished =
@@ -174,7 +175,7 @@ pub(super) fn abort(state: &mut State, id: TenantId, timeline: TimelineId) -> Ap
 }
 
 fn switch(
-    state: &mut State,
+    state: &mut Draft<'_>,
     (id, timeline): (TenantId, TimelineId),
     (name, of, keep_as): (Name, TimelineId, Name),
     head: Lsn,
@@ -213,7 +214,7 @@ fn check_names(
 
 /// Gives `timeline` the name, endpoints, protection, expiry and lake jobs of another.
 pub(crate) fn move_name(
-    state: &mut State,
+    state: &mut Draft<'_>,
     (id, timeline): (TenantId, TimelineId),
     (name, of, keep_as): (Name, TimelineId, Name),
 ) -> Applied {

@@ -6,11 +6,12 @@ use lakebed_types::{Lsn, NodeId, TimelineId};
 
 use super::{Follower, STALE, Stage};
 use crate::endpoint::Mode;
+use crate::index::Draft;
 use crate::records::BranchRef;
-use crate::{Command, Name, Rejection, State, TimelineState, fill};
+use crate::{Command, Name, Rejection, TimelineState, fill};
 
 pub(super) fn begin(
-    state: &mut State,
+    state: &mut Draft<'_>,
     row: &mut Follower,
     id: TimelineId,
     safekeepers: BTreeSet<NodeId>,
@@ -41,9 +42,9 @@ pub(super) fn begin(
 }
 
 /// Purges an incomplete copy, unless it has the branch's name. Nothing can have branched from it.
-pub(super) fn discard_refresh(state: &mut State, row: &mut Follower) {
+pub(super) fn discard_refresh(state: &mut Draft<'_>, row: &mut Follower) {
     if let Some(copy) = row.copy.take_if(|copy| *copy != row.branch.timeline)
-        && let Some(tenant) = state.tenants.get_mut(&row.branch.tenant)
+        && let Some(tenant) = state.get_mut(row.branch.tenant)
     {
         fill::discard(tenant, copy);
     }
@@ -51,7 +52,7 @@ pub(super) fn discard_refresh(state: &mut State, row: &mut Follower) {
 
 /// Makes the copy the branch. `keep_as` names the previous state, if there is one.
 pub(super) fn complete(
-    state: &mut State,
+    state: &mut Draft<'_>,
     row: &mut Follower,
     keep_as: Option<Name>,
 ) -> Result<(), Rejection> {
@@ -73,7 +74,7 @@ pub(super) fn complete(
     Ok(())
 }
 
-pub(super) fn rewind(state: &mut State, row: &mut Follower, restore: Command) -> Result<(), Rejection> {
+pub(super) fn rewind(state: &mut Draft<'_>, row: &mut Follower, restore: Command) -> Result<(), Rejection> {
     let (old, new) = match restore {
         Command::RestoreBranch { of, timeline, .. } if of == row.branch.timeline => (of, timeline),
         _ => return Err(STALE),
@@ -85,7 +86,7 @@ pub(super) fn rewind(state: &mut State, row: &mut Follower, restore: Command) ->
 }
 
 /// The copy of a running server gets no endpoint by default.
-fn add_primary(state: &mut State, row: &Follower, timeline: TimelineId) {
+fn add_primary(state: &mut Draft<'_>, row: &Follower, timeline: TimelineId) {
     let tenant = row.branch.tenant;
     let mut options = state.access_rules(tenant, row.branch.timeline);
     if timeline == row.branch.timeline && !row.options.admin_role.is_empty() {
@@ -95,7 +96,11 @@ fn add_primary(state: &mut State, row: &Follower, timeline: TimelineId) {
 }
 
 /// The primary endpoint begins or ceases to run as a replica, which ends its assignment.
-pub(super) fn change_role(state: &mut State, branch: &BranchRef, is_writable: bool) -> Result<(), Rejection> {
+pub(super) fn change_role(
+    state: &mut Draft<'_>,
+    branch: &BranchRef,
+    is_writable: bool,
+) -> Result<(), Rejection> {
     let now = state.clock_unix_micros;
     let endpoints = state
         .timeline_mut(branch.tenant, branch.timeline)?

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Edit, Follower, FollowerChange, PasswordKey, Stage, copies};
 use crate::entry::LogEntry;
+use crate::index::Draft;
 use crate::operation::{Kind, Operations};
 use crate::replicated::TableChange;
 use crate::{Command, Outcome, Rejection, State, TimelineState};
@@ -90,7 +91,7 @@ impl Followers {
 
     pub(crate) fn apply(
         &mut self,
-        state: &mut State,
+        state: &mut Draft<'_>,
         operations: &Operations,
         change: FollowerChange,
     ) -> Result<Outcome, Rejection> {
@@ -240,7 +241,7 @@ fn allows(operations: &Operations, row: &Follower, edit: &Edit) -> bool {
 }
 
 fn edit_row(
-    state: &mut State,
+    state: &mut Draft<'_>,
     row: &mut Follower,
     edit: Edit,
     last_epoch: &mut u64,

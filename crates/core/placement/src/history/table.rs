@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::compat::SOURCE;
 use crate::entry::{LogEntry, UpgradeStep};
+use crate::index::Scope;
 use crate::operation::Kind;
 use crate::operation::follow::Goal;
 use crate::replicated::TableChange;
@@ -229,9 +230,10 @@ impl Events {
     }
 
     /// Forgets the rows of purged tenants.
-    pub fn settle(&mut self, state: &State) {
-        self.0
-            .retain(|tenant, rows| !rows.is_empty() && state.tenants.contains_key(tenant));
+    pub fn settle(&mut self, state: &State, scope: &Scope) {
+        scope.retain_tenants(&mut self.0, |tenant, rows| {
+            !rows.is_empty() && state.tenants.contains_key(tenant)
+        });
     }
 
     pub fn absorb(&mut self, other: Events) {

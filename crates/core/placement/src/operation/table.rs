@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::{Failure, Kind, Operation, OperationId, Phase};
 use crate::entry::{LogEntry, UpgradeStep};
 use crate::followers::FollowerChange;
+use crate::index::Draft;
 use crate::records::RecordChange;
 use crate::replicated::TableChange;
 use crate::{Command, Outcome, Rejection, Stamped, State};
@@ -206,12 +207,16 @@ impl Operations {
     }
 
     /// Nothing changes unless it [accepts](Self::accepts) the record.
-    pub(crate) fn apply(&mut self, state: &mut State, change: OperationChange) -> Result<Outcome, Rejection> {
+    pub(crate) fn apply(
+        &mut self,
+        state: &mut Draft<'_>,
+        change: OperationChange,
+    ) -> Result<Outcome, Rejection> {
         if !self.accepts(&change.operation) {
             return Ok(Outcome::Unchanged);
         }
         if let Some(effect) = change.effect {
-            effect.into_entry(state.clock_unix_micros).apply(state)?;
+            effect.into_entry(state.clock_unix_micros).apply_to(state)?;
         }
         if change.operation.is_changed
             && self

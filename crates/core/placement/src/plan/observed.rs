@@ -6,12 +6,13 @@ use lakebed_types::{Generation, ImageBounds, NodeId, ShardIdentity, TenantId, Ti
 
 use super::intent::{Action, Call, Kept, PlacedShard, TimelineSpec};
 use crate::command::Command;
+use crate::index::Index;
 use crate::state::{ShardPlacement, State};
 
 /// What nodes confirmed since this controller took charge. Not durable, and never needed for safety.
 #[derive(Clone, Debug, Default)]
 pub struct Observed {
-    pub(super) attached: BTreeMap<(TenantId, ShardIdentity), Attached>,
+    pub(super) attached: BTreeMap<TenantId, BTreeMap<ShardIdentity, Attached>>,
     /// Steps of a split that owners have taken.
     pub(super) split: BTreeSet<(TenantId, SplitStep, PlacedShard, NodeId)>,
     pub(super) deleted: BTreeSet<(TimelineId, Place)>,
@@ -22,6 +23,8 @@ pub struct Observed {
     pub(super) created: BTreeSet<(TimelineId, NodeId)>,
     /// The generation of its members that a safekeeper was told last.
     pub(super) told: BTreeMap<(TimelineId, NodeId), Generation>,
+    /// The tenants whose plans are outdated by news.
+    pub(crate) news: BTreeSet<TenantId>,
 }
 
 #[derive(Clone, Debug)]
@@ -84,6 +87,7 @@ impl Observed {
     /// Notes that a call succeeded. Returns the command that makes it durable, where that is needed.
     pub fn done(&mut self, call: &Call) -> Option<Command> {
         let tenant = call.tenant;
+        self.news.insert(tenant);
         match &call.action {
             Action::AttachShard { shard, timelines } => {
                 let timelines = timelines.iter().map(|t| (t.timeline, Told::from(t))).collect();
@@ -92,10 +96,13 @@ impl Observed {
                     generation: shard.generation,
                     timelines,
                 };
-                self.attached.insert((tenant, shard.shard), attached);
+                self.attached
+                    .entry(tenant)
+                    .or_default()
+                    .insert(shard.shard, attached);
             }
             Action::CreateOnShard { shard, timeline } => {
-                if let Some(attached) = self.attached.get_mut(&(tenant, shard.shard))
+                if let Some(attached) = self.attached_mut(tenant, shard.shard)
                     && attached.node == call.node
                     && attached.generation == shard.generation
                 {
@@ -150,12 +157,17 @@ impl Observed {
 
     /// Notes that a call failed. It may have taken effect, so the node is told again even if the state changes back.
     pub fn failed(&mut self, call: &Call) {
+        self.news.insert(call.tenant);
         if let Action::CreateOnShard { shard, timeline } = &call.action
-            && let Some(attached) = self.attached.get_mut(&(call.tenant, shard.shard))
+            && let Some(attached) = self.attached_mut(call.tenant, shard.shard)
             && let Some(told) = attached.timelines.get_mut(&timeline.timeline)
         {
             told.is_in_doubt = true;
         }
+    }
+
+    fn attached_mut(&mut self, tenant: TenantId, shard: ShardIdentity) -> Option<&mut Attached> {
+        self.attached.get_mut(&tenant)?.get_mut(&shard)
     }
 
     fn stepped(&mut self, call: &Call, step: SplitStep, shard: &PlacedShard) {
@@ -176,31 +188,38 @@ impl Observed {
 
     /// Forgets what belongs to tenants and timelines that no longer exist, and to steps that are over.
     pub fn prune(&mut self, state: &State) {
-        self.attached
-            .retain(|(tenant, _), _| state.tenants.contains_key(tenant));
-        for attached in &mut self.attached {
-            let tenant = state.tenants.get(&attached.0.0);
-            attached
-                .1
-                .timelines
-                .retain(|id, _| tenant.is_some_and(|t| t.timelines.contains_key(id)));
+        let tenants = self.attached.keys().copied().collect();
+        self.prune_tenants(state, &Index::of(state), &tenants);
+    }
+
+    /// As [`prune`](Self::prune), when only these tenants have changed.
+    pub(crate) fn prune_tenants(&mut self, state: &State, index: &Index, tenants: &BTreeSet<TenantId>) {
+        for id in tenants {
+            let Some(tenant) = state.tenants.get(id) else {
+                self.attached.remove(id);
+                continue;
+            };
+            for attached in self
+                .attached
+                .get_mut(id)
+                .into_iter()
+                .flat_map(BTreeMap::values_mut)
+            {
+                attached
+                    .timelines
+                    .retain(|id, _| tenant.timelines.contains_key(id));
+            }
         }
-        let timelines: BTreeMap<_, _> = state
-            .tenants
-            .values()
-            .flat_map(|tenant| &tenant.timelines)
-            .collect();
-        self.deleted.retain(|(id, _)| timelines.contains_key(id));
+        // These hold only steps in progress.
+        let find = |id: &TimelineId| state.timeline(index.tenant_of(*id)?, *id);
+        self.deleted.retain(|(id, _)| find(id).is_some());
         self.detached
-            .retain(|(id, _)| timelines.get(id).is_some_and(|timeline| timeline.detaching));
+            .retain(|(id, _)| find(id).is_some_and(|timeline| timeline.detaching));
         // Only a generation that has not settled is sent to the safekeepers.
         self.told
-            .retain(|(id, _), _| timelines.get(id).is_some_and(|timeline| !timeline.has_settled()));
-        self.created.retain(|(id, node)| {
-            timelines
-                .get(id)
-                .is_some_and(|timeline| !timeline.created_on.contains(node))
-        });
+            .retain(|(id, _), _| find(id).is_some_and(|timeline| !timeline.has_settled()));
+        self.created
+            .retain(|(id, node)| find(id).is_some_and(|timeline| !timeline.created_on.contains(node)));
         let splitting = |id: &TenantId| {
             state
                 .tenants
@@ -221,7 +240,7 @@ impl Observed {
         shard: ShardIdentity,
         placed: &ShardPlacement,
     ) -> Option<&Attached> {
-        let attached = self.attached.get(&(tenant, shard))?;
+        let attached = self.attached.get(&tenant)?.get(&shard)?;
         (attached.node == placed.node && attached.generation == placed.generation).then_some(attached)
     }
 }

@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use lakebed_types::{TenantId, TimelineId};
 use serde::{Deserialize, Serialize};
 
-use super::{BranchRows, Policy, Row};
-use crate::State;
+use super::{BranchRows, Policies, Policy, Row};
 use crate::endpoint::{Endpoint, EndpointName, MAX_NAME_BYTES, MAX_PER_BRANCH, Mode, Options};
+use crate::index::{Draft, Scope};
 use crate::state::is_default;
 
 /// Prefixes of the settings that concern one compute only: its log, its reservation and the records of its operations.
@@ -44,10 +44,17 @@ pub fn with_access_of(primary: &Options, reader: Options) -> Options {
     }
 }
 
-pub(super) fn maintain(table: &mut Table, state: &mut State) {
+pub(super) fn maintain(Policies(table, notable): &mut Policies, state: &mut Draft<'_>, scope: &Scope) {
     let (mut names, mut branches) = (Names::new(), BTreeSet::new());
-    for (&timeline, rows) in table.iter_mut() {
-        for row in rows.values_mut() {
+    let timelines = BTreeSet::from_iter(scope.timelines(table));
+    for rows in notable.difference(&timelines).filter_map(|id| table.get(id)) {
+        names.extend(
+            rows.values()
+                .filter_map(|row| Some(row.group.as_ref()?.name.clone())),
+        );
+    }
+    for timeline in timelines {
+        for row in table.entry(timeline).or_default().values_mut() {
             let is_live = state.is_live(row.tenant, timeline);
             row.group.take_if(|_| !is_live || row.policy.readers == 0);
             names.extend(row.group.as_ref().map(|group| group.name.clone()));
@@ -57,7 +64,7 @@ pub(super) fn maintain(table: &mut Table, state: &mut State) {
         }
     }
     if !names.is_empty() {
-        rename_intruders(table, state, &names);
+        rename_intruders(table, state, scope, &names);
     }
     for branch in branches {
         let rows = table.entry(branch.1).or_default();
@@ -68,13 +75,16 @@ pub(super) fn maintain(table: &mut Table, state: &mut State) {
     }
 }
 
-fn is_taken(state: &State, names: &Names, name: &EndpointName) -> bool {
+fn is_taken(state: &Draft<'_>, names: &Names, name: &EndpointName) -> bool {
     names.contains(name) || state.find_endpoint(name.as_str()).is_some()
 }
 
 /// Renames the endpoints of new or undeleted branches that would take a read-only name.
-fn rename_intruders(table: &mut Table, state: &mut State, names: &Names) {
-    let intruders = state.endpoints().filter(|found| names.contains(found.name));
+fn rename_intruders(table: &mut Table, state: &mut Draft<'_>, scope: &Scope, names: &Names) {
+    let tenants = scope.tenants(&state.tenants).into_iter();
+    let intruders = tenants
+        .flat_map(|id| state.endpoints_of(id))
+        .filter(|found| names.contains(found.name));
     let intruders: Vec<_> = intruders
         .map(|it| (it.tenant.0, it.timeline.0, it.name.clone(), it.endpoint.id))
         .collect();
@@ -93,7 +103,7 @@ fn rename_intruders(table: &mut Table, state: &mut State, names: &Names) {
     }
 }
 
-fn remove_surplus(rows: &mut BranchRows, state: &mut State, (tenant, timeline): (TenantId, TimelineId)) {
+fn remove_surplus(rows: &mut BranchRows, state: &mut Draft<'_>, (tenant, timeline): (TenantId, TimelineId)) {
     let wanted = rows.values().map(|row| row.policy.readers).max().unwrap_or(0);
     let readers = rows.iter().filter(|(_, row)| row.is_reader);
     let mut readers: Vec<_> = readers.map(|(name, _)| name.clone()).collect();
@@ -122,7 +132,7 @@ fn read_only_name(
 /// Returns the group, unless the branch should have no readers.
 fn pass_on_changes(
     rows: &mut BranchRows,
-    state: &mut State,
+    state: &mut Draft<'_>,
     (tenant, timeline): (TenantId, TimelineId),
     names: &mut Names,
 ) -> Option<Group> {
@@ -179,7 +189,7 @@ fn copy_differences(old: &Group, new: &Group, options: &mut Options, policy: &mu
 
 fn add_missing(
     rows: &mut BranchRows,
-    state: &mut State,
+    state: &mut Draft<'_>,
     (tenant, timeline): (TenantId, TimelineId),
     group: &Group,
     names: &Names,

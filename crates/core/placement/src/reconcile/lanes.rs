@@ -60,6 +60,10 @@ impl Lanes {
         taken.len() < MAX_RUNNING && taken.insert(lane)
     }
 
+    pub(super) fn is_full(&self, node: Option<NodeId>) -> bool {
+        self.0.get(&node).is_some_and(|taken| taken.len() >= MAX_RUNNING)
+    }
+
     /// Whether no step holds this one's lane.
     pub(super) fn is_free(&self, intent: &Intent) -> bool {
         let (node, lane) = lane(intent);

@@ -1,6 +1,6 @@
 use super::*;
-use crate::Call;
 use crate::fixture::{active, tenant_id, timeline_id};
+use crate::{Call, plan};
 
 const NOW: Duration = Duration::from_secs(1);
 

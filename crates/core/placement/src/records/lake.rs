@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::compat::{LAKE_JOB, LEFT_OUT, MASK_KEY};
 use crate::encryption::WrappedTenantKey;
+use crate::index::Draft;
 use crate::lake::{Job, LakeChange, LakeRejection, MaskKey};
 use crate::{Outcome, Rejection, State, StateVersion};
 
@@ -70,10 +71,9 @@ pub enum LakeRecordChange {
     DeleteKey(TenantId),
 }
 
-fn take_plain_key(state: &mut State, tenant: TenantId) -> Option<MaskKey> {
+fn take_plain_key(state: &mut Draft<'_>, tenant: TenantId) -> Option<MaskKey> {
     state
-        .cluster
-        .as_mut()?
+        .cluster_mut()?
         .lake
         .tenants
         .get_mut(&tenant)?
@@ -82,7 +82,7 @@ fn take_plain_key(state: &mut State, tenant: TenantId) -> Option<MaskKey> {
 }
 
 impl LakeRecordChange {
-    pub(super) fn apply(self, state: &mut State) -> Result<Outcome, Rejection> {
+    pub(super) fn apply(self, state: &mut Draft<'_>) -> Result<Outcome, Rejection> {
         match self {
             LakeRecordChange::Create {
                 create,
@@ -125,7 +125,7 @@ impl LakeRecordChange {
 }
 
 fn create_job(
-    state: &mut State,
+    state: &mut Draft<'_>,
     create: LakeChange,
     options: Options,
     mask_key: Option<WrappedMaskKey>,
@@ -167,7 +167,7 @@ fn create_job(
     Ok(Outcome::Applied)
 }
 
-fn erase(state: &mut State, id: u64) -> Result<Outcome, Rejection> {
+fn erase(state: &mut Draft<'_>, id: u64) -> Result<Outcome, Rejection> {
     let (_, job) = state
         .jobs()
         .find(|(_, job)| job.id == id)
@@ -189,7 +189,18 @@ fn erase(state: &mut State, id: u64) -> Result<Outcome, Rejection> {
 }
 
 /// Removes the records of jobs and tenants that are gone. Those of a tenant that a recovery has left out wait for it.
-pub(crate) fn settle(state: &mut State) {
+pub(crate) fn settle(state: &mut Draft<'_>) {
+    let has_lost = state.scope().may_have_lost_tenants(state);
+    let known = state
+        .lake()
+        .filter(|_| has_lost)
+        .into_iter()
+        .flat_map(|lake| lake.tenants.keys());
+    for id in Vec::from_iter(known.filter(|id| !state.tenants.contains_key(id)).copied()) {
+        state
+            .cluster_mut()
+            .map(|cluster| cluster.lake.tenants.remove(&id));
+    }
     if state.records_since().is_none() {
         return;
     }
@@ -206,6 +217,7 @@ pub(crate) fn settle(state: &mut State) {
         .collect();
     let tenants: Vec<TenantId> = MASK_KEY
         .keys(state)
+        .take_while(|_| has_lost)
         .filter(|id| !state.tenants.contains_key(id) && !is_awaited(*id))
         .collect();
     for job in jobs {

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{BranchRef, succession};
 use crate::compat::FORMER_NAMES;
+use crate::index::Draft;
 use crate::{Name, Outcome, Rejection, State, Tenant, TimelineState};
 
 /// Older ones are forgotten.
@@ -49,7 +50,7 @@ impl BranchUpdate {
         }
     }
 
-    pub(super) fn apply(self, state: &mut State, branch: BranchRef) -> Result<Outcome, Rejection> {
+    pub(super) fn apply(self, state: &mut Draft<'_>, branch: BranchRef) -> Result<Outcome, Rejection> {
         branch.check(state)?;
         let BranchRef {
             tenant,
@@ -81,16 +82,23 @@ impl BranchUpdate {
 impl State {
     /// The timeline of the branch that had this name before a rename. It may be deleted.
     pub fn formerly_named(&self, tenant: &Tenant, name: &Name) -> Option<TimelineId> {
-        FORMER_NAMES
-            .keys(self)
-            .filter(|id| tenant.timelines.contains_key(id))
-            .find(|id| {
-                FORMER_NAMES
-                    .get(self, *id)
-                    .is_some_and(|FormerNames(names)| names.contains(name))
-            })
+        let had_it = |id: &TimelineId| {
+            FORMER_NAMES
+                .get(self, *id)
+                .is_some_and(|FormerNames(names)| names.contains(name))
+        };
+        // Whichever are fewer: the tenant's timelines, or the renamed ones of all tenants.
+        match FORMER_NAMES.keys(self).nth(tenant.timelines.len()) {
+            Some(_) => tenant.timelines.keys().copied().find(had_it),
+            None => FORMER_NAMES
+                .keys(self)
+                .filter(|id| tenant.timelines.contains_key(id))
+                .find(had_it),
+        }
     }
+}
 
+impl Draft<'_> {
     /// Names a timeline. The name never again leads to a branch that had it before.
     pub(crate) fn give_name(
         &mut self,

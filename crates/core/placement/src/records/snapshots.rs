@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::BranchRef;
 use crate::compat::{SCHEDULE, SNAPSHOT};
+use crate::index::Draft;
 use crate::{Name, Outcome, Rejection, State, Tenant, Timeline, TimelineState};
 
 const MAX_KEPT: u32 = 100;
@@ -112,7 +113,7 @@ pub struct NewSnapshot {
 }
 
 impl NewSnapshot {
-    pub(super) fn apply(self, state: &mut State, branch: &BranchRef) -> Result<Outcome, Rejection> {
+    pub(super) fn apply(self, state: &mut Draft<'_>, branch: &BranchRef) -> Result<Outcome, Rejection> {
         branch.check(state)?;
         let (tenant, of) = (branch.tenant, branch.timeline);
         state.check_writable(of)?;
@@ -145,7 +146,7 @@ impl NewSnapshot {
     }
 }
 
-pub(super) fn schedule(state: &mut State, branch: &BranchRef, keep: Keep) -> Result<Outcome, Rejection> {
+pub(super) fn schedule(state: &mut Draft<'_>, branch: &BranchRef, keep: Keep) -> Result<Outcome, Rejection> {
     branch.check(state)?;
     state.check_writable(branch.timeline)?;
     if keep.values().any(|keep| *keep > MAX_KEPT) {
@@ -166,7 +167,7 @@ pub(super) fn schedule(state: &mut State, branch: &BranchRef, keep: Keep) -> Res
 }
 
 pub(super) fn prune(
-    state: &mut State,
+    state: &mut Draft<'_>,
     id: TenantId,
     timeline: TimelineId,
     purge_unix_micros: Option<i64>,
@@ -213,6 +214,11 @@ impl State {
     /// The timelines that have a schedule.
     pub fn scheduled_timelines(&self) -> BTreeSet<TimelineId> {
         SCHEDULE.keys(self).collect()
+    }
+
+    /// Whether any has one.
+    pub fn has_schedules(&self) -> bool {
+        SCHEDULE.keys(self).next().is_some()
     }
 
     /// Refuses a snapshot.

@@ -9,6 +9,7 @@ use super::BranchRef;
 use super::snapshots::Snapshot;
 use crate::compat::{BACKUP_OF, FORMER_NAMES, SCHEDULE, SNAPSHOT, SOURCE};
 use crate::endpoint::{Mode, Options};
+use crate::index::Draft;
 use crate::operation::{Kind, Operation};
 use crate::{Change, Command, Name, Outcome, Rejection, State};
 
@@ -60,8 +61,8 @@ impl NewBranch {
 
     pub(crate) fn apply(
         self,
-        state: &mut State,
-        execute: impl FnOnce(&mut State, Command, TimelineId, Option<i64>) -> Result<Outcome, Rejection>,
+        state: &mut Draft<'_>,
+        execute: impl FnOnce(&mut Draft<'_>, Command, TimelineId, Option<i64>) -> Result<Outcome, Rejection>,
     ) -> Result<Outcome, Rejection> {
         let untagged = match &self.create {
             Command::Change(Change::Tagged { command, .. }) => command,
@@ -106,7 +107,7 @@ impl NewBranch {
 
 /// Sets the expiries in the entry that makes a stored operation's change. The released commands cannot do that, because earlier
 /// releases replay them.
-pub(crate) fn set_expiries(state: &mut State, operation: &Operation) {
+pub(crate) fn set_expiries(state: &mut Draft<'_>, operation: &Operation) {
     let (tenant, now) = (operation.branch.tenant, state.clock_unix_micros);
     let Ok(previous) = state.timeline_mut(tenant, operation.branch.timeline) else {
         return;
@@ -150,7 +151,7 @@ fn timelines(state: &State, tenant: TenantId) -> Vec<TimelineId> {
 }
 
 /// Records `to` as the source of the branches whose source is `from`.
-fn redirect(state: &mut State, tenant: TenantId, from: TimelineId, to: TimelineId) {
+fn redirect(state: &mut Draft<'_>, tenant: TenantId, from: TimelineId, to: TimelineId) {
     for id in timelines(state, tenant) {
         if source(state, tenant, id) == Source::Branch(from) {
             SOURCE.set(state, id, &Source::Branch(to));
@@ -160,7 +161,7 @@ fn redirect(state: &mut State, tenant: TenantId, from: TimelineId, to: TimelineI
 
 /// Records the sources of a timeline's children, which may depend on its name. A backup that takes its branch's place is no
 /// longer one.
-pub(super) fn before_rename(state: &mut State, tenant: TenantId, timeline: TimelineId, name: &Name) {
+pub(super) fn before_rename(state: &mut Draft<'_>, tenant: TenantId, timeline: TimelineId, name: &Name) {
     let found = &state.tenants[&tenant];
     let is_promoted = state.backup_of(timeline).is_some_and(|branch| {
         found.name_of(branch).is_none() || state.formerly_named(found, name) == Some(branch)
@@ -231,7 +232,9 @@ impl State {
             },
         })
     }
+}
 
+impl Draft<'_> {
     /// Records that a branch moves from `old` to `new`. Call it while `old` has the name.
     pub(crate) fn record_succession(&mut self, tenant: TenantId, old: TimelineId, new: TimelineId) {
         if self.records_since().is_none() {

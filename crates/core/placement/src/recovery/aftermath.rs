@@ -76,7 +76,7 @@ pub(crate) fn check_name(state: &State, name: &Name) -> Result<(), Rejection> {
 
 /// Moves tenants, with their lake jobs, into a state of their own, and notes that they are left out.
 pub fn leave_out(state: &mut State, tenants: &BTreeSet<TenantId>) -> State {
-    state.restart_copies_of(tenants);
+    crate::index::Draft::new(state, None).restart_copies_of(tenants);
     let mut part = State {
         clock_unix_micros: state.clock_unix_micros,
         nodes: state.nodes.clone(),

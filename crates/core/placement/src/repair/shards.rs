@@ -16,6 +16,19 @@ use crate::state::{NodeRole, State, Tenant, TenantState};
 /// Shards that may be moving off live pageservers at a time. Each move pauses reads briefly and starts with a cold cache.
 const MAX_OPTIONAL_MOVES: usize = 4;
 
+pub(super) fn is_attaching(
+    id: TenantId,
+    tenant: &Tenant,
+    observed: &Observed,
+    conditions: &Conditions,
+) -> bool {
+    let mut shards = tenant.shards_in_force();
+    tenant.state == TenantState::Active
+        && shards.any(|(shard, placed)| {
+            conditions.of(placed.node).is_up() && !observed.is_attached(id, shard, &placed)
+        })
+}
+
 pub(super) fn plan(
     state: &State,
     observed: &Observed,
@@ -27,14 +40,9 @@ pub(super) fn plan(
     mover.evacuate(|node| conditions.of(node).is_down() && (automatic || state.is_draining(node)));
     let rebalancing = state.cluster.as_ref().is_some_and(|cluster| cluster.rebalancing);
     // Tenants with a shard in motion get no further optional move, and count against the limit.
-    let is_attaching = |id: TenantId, tenant: &Tenant| {
-        tenant.shards_in_force().any(|(shard, placed)| {
-            conditions.of(placed.node).is_up() && !observed.is_attached(id, shard, &placed)
-        })
-    };
     let active = state.active_tenants();
     mover.busy = active
-        .filter(|(id, tenant)| is_attaching(**id, tenant))
+        .filter(|(id, tenant)| is_attaching(**id, tenant, observed, conditions))
         .map(|(id, _)| *id)
         .collect();
     if mover.moves.is_empty() {
