@@ -163,6 +163,11 @@ pub fn command(
             false => Status::not_found(format!("there is no agent {agent}; see `lakebed status`")),
         });
     }
+    if draining && !drains::is_possible(agent) {
+        return Err(Status::invalid_argument(format!(
+            "agent {agent} has a reserved name; stop it instead, or rename it"
+        )));
+    }
     Ok(RecordChange::DrainAgent {
         agent: agent.clone(),
         draining,

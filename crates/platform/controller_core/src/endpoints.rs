@@ -334,12 +334,7 @@ pub fn plan(core: &mut Leader, state: &State) -> Vec<EndpointChange> {
         ..
     } = core;
     let (mut wanted, mut changes) = (agents.orphans(), Vec::new());
-    let is_always_on = |name: &&String| {
-        index
-            .find(state, name)
-            .is_ok_and(|found| found.endpoint.is_always_on())
-    };
-    wanted.extend(index.always_on.iter().filter(is_always_on).cloned());
+    wanted.extend(index.always_on(state).iter().map(|it| it.name.to_string()));
     agents.due.clear();
     agents.unplaced.clear();
     agents.drains.read(state);

@@ -8,7 +8,7 @@ use lakebed_placement::ancestry::Ancestry;
 use lakebed_placement::expiry::{ExpiryChange, has_work};
 use lakebed_placement::recovery::aftermath;
 use lakebed_placement::replicated::Tables;
-use lakebed_placement::{Change, Command, State, Tenant, Timeline, TimelineState};
+use lakebed_placement::{Change, Command, State, Tenant, TenantState, Timeline, TimelineState};
 use lakebed_types::{TenantId, TimelineId};
 
 use crate::Leader;
@@ -121,7 +121,18 @@ pub fn permitted_with(
     now_unix_micros: i64,
     active_for: Duration,
 ) -> (Vec<Due>, Option<i64>) {
-    let (mut due, first) = due_with(state, ancestry, now_unix_micros);
+    permitted_in(state, ancestry, state.tenants.iter(), now_unix_micros, active_for)
+}
+
+/// As [`permitted_with`], for some tenants.
+pub fn permitted_in<'a>(
+    state: &State,
+    ancestry: &Ancestry,
+    tenants: impl Iterator<Item = (&'a TenantId, &'a Tenant)>,
+    now_unix_micros: i64,
+    active_for: Duration,
+) -> (Vec<Due>, Option<i64>) {
+    let (mut due, first) = due_with(state, ancestry, tenants, now_unix_micros);
     due.retain(|due| {
         let is_postponed = match due.command {
             Command::ExpireBranch { tenant, timeline } => {
@@ -136,12 +147,17 @@ pub fn permitted_with(
 
 /// The deletions that are due, and the time of the first one, whether it is due or not.
 pub fn due(state: &State, now_unix_micros: i64) -> (Vec<Due>, Option<i64>) {
-    due_with(state, &Ancestry::default(), now_unix_micros)
+    due_with(state, &Ancestry::default(), state.tenants.iter(), now_unix_micros)
 }
 
-fn due_with(state: &State, ancestry: &Ancestry, now_unix_micros: i64) -> (Vec<Due>, Option<i64>) {
+fn due_with<'a>(
+    state: &State,
+    ancestry: &Ancestry,
+    tenants: impl Iterator<Item = (&'a TenantId, &'a Tenant)>,
+    now_unix_micros: i64,
+) -> (Vec<Due>, Option<i64>) {
     let (mut due, mut first) = (Vec::new(), None);
-    for (&tenant, found) in state.active_tenants() {
+    for (&tenant, found) in tenants.filter(|(_, it)| it.state == TenantState::Active) {
         let needed = LazyCell::new(|| ancestry.needed(found));
         let parents = LazyCell::new(|| ancestry.last_branch_points(state, found));
         let timelines = found

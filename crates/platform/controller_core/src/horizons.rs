@@ -2,10 +2,11 @@
 //!
 //! An idle timeline costs nothing: once its horizon has reached its last commit, it is not checked until a compute starts.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use lakebed_placement::{Retention, State, TenantState, TimelineState};
+use lakebed_placement::index::Index;
+use lakebed_placement::{Retention, State, Tenant, TenantState, TimelineState};
 use lakebed_types::{TenantId, TimelineId};
 
 use crate::writers::Writers;
@@ -37,51 +38,76 @@ struct Check {
 
 /// The last check of each horizon.
 #[derive(Default)]
-pub struct Horizons(BTreeMap<TimelineId, Check>);
+pub struct Horizons {
+    checks: BTreeMap<TimelineId, Check>,
+    /// How many were left when those of purged timelines were last forgotten.
+    kept: usize,
+}
 
 impl Horizons {
     /// The timelines to check now, and how soon more are due. What can be undeleted keeps all its history.
     pub fn due(&mut self, state: &State, writers: &mut Writers) -> (Vec<(TenantId, TimelineId)>, Duration) {
-        let tenants = state.tenants.values();
-        let all: BTreeSet<&TimelineId> = tenants.flat_map(|tenant| tenant.timelines.keys()).collect();
-        writers.retain(|timeline| all.contains(timeline));
-        self.0.retain(|timeline, _| all.contains(timeline));
-        let (mut due, mut next, now) = (Vec::new(), LONGEST_STEP, writers.now);
+        self.forget(writers, &Index::of(state));
+        let (mut due, mut next) = (Vec::new(), LONGEST_STEP);
         for (&id, tenant) in &state.tenants {
-            if tenant.purge_unix_micros.is_some()
-                || tenant.state != TenantState::Active
-                || tenant.retention.keeps_all()
-            {
+            let (own, pause) = self.due_in(tenant, writers);
+            due.extend(own.into_iter().map(|timeline| (id, timeline)));
+            next = next.min(pause.unwrap_or(next));
+        }
+        (due, next)
+    }
+
+    /// As [`due`](Self::due), for one tenant. Without a time, none is due until the tenant changes or a compute arrives.
+    pub fn due_in(&mut self, tenant: &Tenant, writers: &Writers) -> (Vec<TimelineId>, Option<Duration>) {
+        let (mut due, mut next, now) = (Vec::new(), None, writers.now);
+        if tenant.purge_unix_micros.is_some()
+            || tenant.state != TenantState::Active
+            || tenant.retention.keeps_all()
+        {
+            return (due, next);
+        }
+        let step = step(&tenant.retention);
+        for (&timeline, found) in &tenant.timelines {
+            let last = self.checks.get(&timeline);
+            let age = last.map_or(step, |last| now.saturating_sub(last.at));
+            let is_idle =
+                last.is_some_and(|last| last.at_end) && !writers.was_seen(timeline, age + INGEST_TIME);
+            if found.state != TimelineState::Active || found.is_restorable() || is_idle {
                 continue;
             }
-            let step = step(&tenant.retention);
-            for (&timeline, found) in &tenant.timelines {
-                let last = self.0.get(&timeline);
-                let age = last.map_or(step, |last| now.saturating_sub(last.at));
-                let is_idle =
-                    last.is_some_and(|last| last.at_end) && !writers.was_seen(timeline, age + INGEST_TIME);
-                if found.state != TimelineState::Active || found.is_restorable() || is_idle {
-                    continue;
-                }
-                next = next.min(if age < step { step - age } else { step });
-                if age >= step {
-                    self.0.insert(
-                        timeline,
-                        Check {
-                            at: now,
-                            at_end: false,
-                        },
-                    );
-                    due.push((id, timeline));
-                }
+            next = Some(
+                next.unwrap_or(step)
+                    .min(if age < step { step - age } else { step }),
+            );
+            if age >= step {
+                self.checks.insert(
+                    timeline,
+                    Check {
+                        at: now,
+                        at_end: false,
+                    },
+                );
+                due.push(timeline);
             }
         }
         (due, next)
     }
 
+    /// Forgets purged timelines, whenever the known ones have doubled.
+    pub fn forget(&mut self, writers: &mut Writers, index: &Index) {
+        if self.checks.len() + writers.len() > 2 * self.kept {
+            writers.retain(|timeline| index.tenant_of(*timeline).is_some());
+            self.checks
+                .retain(|timeline, _| index.tenant_of(*timeline).is_some());
+            self.kept = self.checks.len() + writers.len();
+        }
+    }
+
     /// Notes that a horizon has reached the last commit.
     pub fn reached_end(&mut self, timeline: TimelineId) {
-        self.0.entry(timeline).and_modify(|check| check.at_end = true);
+        self.checks
+            .entry(timeline)
+            .and_modify(|check| check.at_end = true);
     }
 }
 

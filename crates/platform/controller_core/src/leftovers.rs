@@ -91,8 +91,14 @@ impl Leftovers {
         found.map(|it| it.purge_unix_micros)
     }
 
-    /// The purges that bring each owner back to its allowance. Forgets the attempts that no longer matter.
-    pub fn excess(&mut self, state: &State, owners: &Owners, unix_micros: i64) -> Vec<Due> {
+    /// The purges that bring each owner in these tenants back to its allowance. Forgets the attempts that no longer matter.
+    pub fn excess(
+        &mut self,
+        state: &State,
+        owners: &Owners,
+        tenants: &BTreeSet<TenantId>,
+        unix_micros: i64,
+    ) -> Vec<Due> {
         let find = |it: &Attempt| state.live_tenant(it.tenant)?.timelines.get(&it.timeline);
         let is_kept = |it: &Attempt| {
             let deleted = find(it).filter(|found| found.is_restorable());
@@ -100,10 +106,17 @@ impl Leftovers {
                 == Some(it.purge_unix_micros)
         };
         self.0.retain(|it| {
-            is_kept(it) || find(it).is_some() && unix_micros.saturating_sub(it.unix_micros) < ATTEMPT_MICROS
+            !tenants.contains(&it.tenant)
+                || is_kept(it)
+                || find(it).is_some() && unix_micros.saturating_sub(it.unix_micros) < ATTEMPT_MICROS
         });
         let (mut kept, mut due) = (BTreeMap::<_, BTreeSet<_>>::new(), Vec::new());
-        for it in self.0.iter().rev().filter(|it| is_kept(it)) {
+        for it in self
+            .0
+            .iter()
+            .rev()
+            .filter(|it| tenants.contains(&it.tenant) && is_kept(it))
+        {
             let Some((owner, terms)) = owners.of(it.tenant, it.timeline) else {
                 continue;
             };

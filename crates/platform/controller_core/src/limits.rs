@@ -16,7 +16,15 @@ use crate::Leader;
 const MAX_LISTED: usize = 100;
 
 /// What agents last reported, by endpoint.
-pub(crate) type Sizes = BTreeMap<String, (TimelineId, Vec<v1::LimitUse>)>;
+#[derive(Default)]
+pub(crate) struct Sizes {
+    /// Of the last round, without database sizes.
+    running: BTreeMap<String, Vec<v1::LimitUse>>,
+    /// These outlast the compute.
+    databases: BTreeMap<String, (TimelineId, v1::LimitUse)>,
+    /// How many of them were left when those of deleted endpoints were last forgotten.
+    kept: usize,
+}
 
 /// Why a tenant's permits are checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -187,26 +195,47 @@ pub fn record(
     reports: Vec<v1::LimitUse>,
 ) {
     let timeline = |name: &str| index.find(state, name).ok().map(|found| found.timeline.0);
-    sizes.retain(|name, (of, uses)| {
-        uses.retain(|it| it.kind() == LimitKind::DatabaseSize);
-        !uses.is_empty()
-            && index.find(state, name).is_ok_and(|found| {
-                found.timeline.0 == *of && tables.limits().of(found.tenant.0).database_bytes > 0
-            })
-    });
+    sizes.running.clear();
     for report in reports {
-        if let Some(of) = timeline(&report.endpoint) {
-            let (_, uses) = sizes.entry(report.endpoint.clone()).or_insert((of, Vec::new()));
-            uses.retain(|it| it.kind != report.kind);
-            uses.push(report);
+        let name = report.endpoint.clone();
+        match timeline(&name) {
+            Some(of) if report.kind() == LimitKind::DatabaseSize => {
+                drop(sizes.databases.insert(name, (of, report)))
+            }
+            Some(_) => {
+                let uses = sizes.running.entry(name).or_default();
+                uses.retain(|it| it.kind != report.kind);
+                uses.push(report);
+            }
+            None => {}
         }
     }
+    if sizes.databases.len() > 2 * sizes.kept {
+        sizes.databases.retain(|name, (of, _)| {
+            index.find(state, name).is_ok_and(|found| {
+                found.timeline.0 == *of && tables.limits().of(found.tenant.0).database_bytes > 0
+            })
+        });
+        sizes.kept = sizes.databases.len();
+    }
+}
+
+/// The tenants that may have [`doubts`] at a periodic check: those with a permit or an active endpoint.
+pub fn in_use(core: &Leader, state: &State, tables: &Tables) -> std::collections::BTreeSet<TenantId> {
+    let active = core
+        .agents
+        .peers
+        .iter()
+        .flat_map(|(agent, _)| core.agents.active(agent));
+    let running = active.filter_map(|name| Some(core.index.find(state, name).ok()?.tenant.0));
+    running.chain(tables.limits().with_permits()).collect()
 }
 
 /// The tenants that have a limit, or a running endpoint with one.
 pub fn limited(core: &Leader, state: &State, tables: &Tables) -> std::collections::BTreeSet<TenantId> {
     let reported = core
         .sizes
+        .running
         .keys()
         .filter_map(|name| Some(core.index.find(state, name).ok()?.tenant.0));
     let is_live = |id: &TenantId| state.live_tenant(*id).is_some();
@@ -260,12 +289,20 @@ pub fn describe(core: &Leader, state: &State, tables: &Tables, id: TenantId) -> 
         (count.kind, count.used, count.allowed) = (kind.into(), used, allowed);
         info.uses.push(count);
     }
-    let reported = endpoints_of(tenant).filter_map(|(name, ..)| core.sizes.get(name.as_str()));
-    for mut size in reported.flat_map(|(_, uses)| uses.clone()) {
-        if size.kind() == LimitKind::DatabaseSize {
+    for (name, timeline, _) in endpoints_of(tenant) {
+        let database = core.sizes.databases.get(name.as_str());
+        if let Some((_, mut size)) = database.filter(|(of, _)| *of == timeline).cloned() {
             size.allowed = limits.database_bytes;
+            info.uses.push(size);
         }
-        info.uses.push(size);
+        info.uses.extend(
+            core.sizes
+                .running
+                .get(name.as_str())
+                .into_iter()
+                .flatten()
+                .cloned(),
+        );
     }
     info.uses.retain(|it| it.allowed > 0);
     info.uses.sort_by(|a, b| ratio(b).total_cmp(&ratio(a)));

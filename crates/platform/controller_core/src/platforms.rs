@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use lakebed_placement::endpoint::{EndpointChange, Located, Mode};
 use lakebed_placement::platforms::{Needs, Platforms};
+use lakebed_placement::recovery::aftermath;
 use lakebed_placement::replicated::TableChange;
 use lakebed_placement::{Name, State};
 use lakebed_proto::{convert, v1};
@@ -44,6 +45,8 @@ pub(crate) struct Knowledge {
     /// By endpoint: the agent whose platform it is adopting, and when that was last heard.
     pins: BTreeMap<String, (Name, Duration)>,
     swept: Option<Duration>,
+    /// The recoveries and the revision when the stored rows were last read.
+    read: Option<((u64, usize), u64)>,
 }
 
 fn key(found: Located<'_>) -> (TenantId, TimelineId, Option<u64>) {
@@ -187,6 +190,19 @@ pub fn report(
     let is_due = known.swept.is_none_or(|at| now - at >= SWEEP_INTERVAL);
     if is_due {
         known.swept = Some(now);
+        known.hosts.retain(|agent, _| peers.get(agent).is_some());
+        known.minors.retain(|agent, _| peers.get(agent).is_some());
+        known.pins.retain(|_, (_, at)| now - *at < PIN_TIME);
+    }
+    // This visits every row, so it waits for as many changes. A recovery may add rows at any time.
+    let revision = state.version().map_or(0, |version| version.revision);
+    let inputs = (state.epoch(), aftermath::left_out(state).count());
+    if is_due
+        && known
+            .read
+            .is_none_or(|(last, at)| last != inputs || revision >= at + known.needs.len() as u64 / 8)
+    {
+        known.read = Some((inputs, revision));
         for ((tenant, timeline), needs) in stored.iter() {
             known
                 .needs
@@ -204,9 +220,6 @@ pub fn report(
                 })
             })
         });
-        known.hosts.retain(|agent, _| peers.get(agent).is_some());
-        known.minors.retain(|agent, _| peers.get(agent).is_some());
-        known.pins.retain(|_, (_, at)| now - *at < PIN_TIME);
     }
     let minors = report
         .hosts

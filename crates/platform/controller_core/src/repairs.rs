@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
 
-use lakebed_placement::repair::{is_suspended, weighted_repair};
-use lakebed_placement::{Change, Command, Conditions, NodeRole, Observed, ShardMove, State};
+use lakebed_placement::index::{Agenda, Index};
+use lakebed_placement::repair::{is_in_motion, is_needed, is_suspended, weighted_repair};
+use lakebed_placement::{Change, Command, Conditions, Node, NodeRole, Observed, ShardMove, State};
+use lakebed_types::NodeId;
 
 use crate::Leader;
 use crate::balance::shard_loads::{ShardLoads, is_rebalancing};
@@ -14,7 +16,43 @@ use crate::balance::shards;
 /// failover, and the starts that wait for it.
 const SECONDARY_DELAY_TIMEOUTS: u32 = 3;
 
+/// Spares the leader the rounds that can find nothing. A round visits every shard and timeline.
+#[derive(Default)]
+pub struct Watch {
+    agenda: Agenda,
+    /// The nodes and their conditions in the last round, if that found nothing to do and nothing in its way.
+    calm: Option<(BTreeMap<NodeId, Node>, Conditions)>,
+}
+
+impl Watch {
+    /// Whether [`weighted_repair`] or a rebalance may have commands. If so, plan a round and [`record`](Self::record) it.
+    pub fn is_due(
+        &mut self,
+        (state, index): (&State, &Index),
+        observed: &Observed,
+        conditions: &Conditions,
+        is_automatic: bool,
+    ) -> bool {
+        let changed = self.agenda.take(index, 0, usize::MAX);
+        let is_calm = |(nodes, known): &(_, _)| *nodes == state.nodes && known == conditions;
+        !self.calm.as_ref().is_some_and(is_calm)
+            || is_rebalancing(state)
+            || !changed.is_empty() && is_needed(state, &changed, observed, conditions, is_automatic)
+    }
+
+    /// Notes a round.
+    pub fn record(&mut self, round: &Repairs, state: &State, observed: &Observed, conditions: &Conditions) {
+        let mut tenants = state.tenants.iter();
+        let is_calm = round.is_empty()
+            && !round.has_postponed
+            && !is_suspended(state, conditions)
+            && !tenants.any(|(id, tenant)| is_in_motion(*id, tenant, observed, conditions));
+        self.calm = is_calm.then(|| (state.nodes.clone(), conditions.clone()));
+    }
+}
+
 /// The commands of a round, before the check of object storage.
+#[derive(Default)]
 pub struct Repairs {
     commands: Vec<Command>,
     reasons: BTreeMap<ShardMove, String>,
@@ -38,11 +76,7 @@ impl Repairs {
         conditions: &Conditions,
         is_automatic: bool,
     ) -> Repairs {
-        let mut repairs = Repairs {
-            commands: Vec::new(),
-            reasons: BTreeMap::new(),
-            has_postponed: false,
-        };
+        let mut repairs = Repairs::default();
         let needed = weighted_repair(state, &observed, conditions, is_automatic, Some(loads.extra()));
         repairs.add(needed, |ShardMove { from, .. }| match () {
             () if conditions.of(from).is_down() => format!("failover: pageserver {from} is down"),

@@ -23,51 +23,89 @@ fn tenants(state: &State) -> impl Iterator<Item = (&TenantId, &Tenant)> {
     state.tenants.iter().filter(move |(_, tenant)| live(tenant))
 }
 
-/// The rules of all branches that are not deleted, by tenant.
-fn rules(state: &State) -> Vec<(BranchRef, Period, Rule)> {
-    let (scheduled, mut all) = (state.scheduled_timelines(), Vec::new());
-    if scheduled.is_empty() {
-        return all;
-    }
-    for (&tenant, found) in tenants(state) {
-        for (name, &timeline) in found.branches.iter().filter(|(_, id)| scheduled.contains(id)) {
-            let branch = BranchRef {
-                tenant,
-                name: name.clone(),
-                timeline,
-            };
-            all.extend(
-                state
-                    .schedule(timeline)
-                    .into_iter()
-                    .map(|(period, rule)| (branch.clone(), period, rule)),
-            );
-        }
-    }
-    all
+/// The rules of a tenant's branches that are not deleted.
+fn rules_of<'a>(state: &'a State, tenant: TenantId) -> impl Iterator<Item = (BranchRef, Period, Rule)> + 'a {
+    let live = state
+        .live_tenant(tenant)
+        .filter(|it| it.state == TenantState::Active);
+    let branches = live.into_iter().flat_map(|it| &it.branches);
+    branches.flat_map(move |(name, &timeline)| {
+        state.schedule(timeline).into_iter().map(move |(period, rule)| {
+            let name = name.clone();
+            (
+                BranchRef {
+                    tenant,
+                    name,
+                    timeline,
+                },
+                period,
+                rule,
+            )
+        })
+    })
+}
+
+fn rules(state: &State) -> impl Iterator<Item = (BranchRef, Period, Rule)> {
+    let has_any = state.has_schedules();
+    let all = state.tenants.keys().filter(move |_| has_any);
+    all.flat_map(|id| rules_of(state, *id))
+}
+
+/// Whether a tenant has a snapshot to take or to delete. That changes only with the tenant and the date.
+pub fn has_work(state: &State, (id, tenant): (TenantId, &Tenant), now_unix_micros: i64) -> bool {
+    let mut rules = rules_of(state, id).peekable();
+    state.has_schedules()
+        && rules.peek().is_some()
+        && (rules.any(|(_, period, rule)| rule.is_due(period, now_unix_micros))
+            || !state.surplus_snapshots(tenant).is_empty())
 }
 
 /// The snapshots to delete. A recovered state may lack a protection or a longer schedule, so none is deleted during its hold.
 pub fn surplus(state: &State, now_unix_micros: i64) -> Vec<(TenantId, TimelineId)> {
+    surplus_in(
+        state,
+        &Vec::from_iter(state.tenants.keys().copied()),
+        now_unix_micros,
+    )
+}
+
+/// As [`surplus`], for some tenants.
+pub fn surplus_in(state: &State, tenants: &[TenantId], now_unix_micros: i64) -> Vec<(TenantId, TimelineId)> {
     if aftermath::held_until(state, now_unix_micros).is_some() {
         return Vec::new();
     }
-    let mut tenants: Vec<TenantId> = rules(state).iter().map(|(branch, ..)| branch.tenant).collect();
-    tenants.dedup();
+    let tenants = tenants
+        .iter()
+        .copied()
+        .filter(|id| rules_of(state, *id).next().is_some());
     let of = |id| {
         state
             .surplus_snapshots(&state.tenants[&id])
             .into_iter()
             .map(move |timeline| (id, timeline))
     };
-    tenants.into_iter().flat_map(of).collect()
+    tenants.flat_map(of).collect()
 }
 
 impl Attempts {
     /// The snapshots to take now. Report each result to [`finished`](Self::finished).
     pub fn due(&mut self, state: &State, now_unix_micros: i64) -> Vec<(BranchRef, Period)> {
+        self.due_in(
+            state,
+            &Vec::from_iter(state.tenants.keys().copied()),
+            now_unix_micros,
+        )
+    }
+
+    /// As [`due`](Self::due), given all tenants that [have work](has_work).
+    pub fn due_in(
+        &mut self,
+        state: &State,
+        tenants: &[TenantId],
+        now_unix_micros: i64,
+    ) -> Vec<(BranchRef, Period)> {
         let (mut failed, mut due) = (std::mem::take(&mut self.0), Vec::new());
-        for (branch, period, rule) in rules(state) {
+        for (branch, period, rule) in tenants.iter().flat_map(|id| rules_of(state, *id)) {
             if !rule.is_due(period, now_unix_micros) {
                 continue;
             }

@@ -134,11 +134,7 @@ pub struct Round {
 
 /// To be called several times a second.
 pub fn plan(core: &mut Leader, state: &State, tables: &Tables) -> Round {
-    let always_on = core
-        .index
-        .always_on
-        .iter()
-        .filter_map(|name| core.index.find(state, name).ok());
+    let always_on = core.index.always_on(state).into_iter();
     let all = Vec::from_iter(always_on.filter(|found| tables.policies().of(*found).standby));
     let stored = |found: Located<'_>| tables.policies().standby(found.timeline.0);
     core.agents.forget_standbys();

@@ -1,7 +1,7 @@
 //! Which timelines computes use, judged from their requests: a compute resolves its branch before its election and every
 //! second afterwards.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use lakebed_types::TimelineId;
@@ -15,12 +15,16 @@ pub struct Writers {
     pub(crate) now: Duration,
     seen: BTreeMap<TimelineId, Duration>,
     arrivals: u64,
+    arrived: BTreeSet<TimelineId>,
 }
 
 impl Writers {
     /// Notes a compute's request.
     pub fn saw(&mut self, timeline: TimelineId) {
-        self.arrivals += u64::from(!self.was_seen(timeline, QUIET));
+        if !self.was_seen(timeline, QUIET) {
+            self.arrivals += 1;
+            self.arrived.insert(timeline);
+        }
         self.seen.insert(timeline, self.now);
     }
 
@@ -39,6 +43,15 @@ impl Writers {
     /// Changes whenever a quiet timeline gets a request.
     pub fn arrivals(&self) -> u64 {
         self.arrivals
+    }
+
+    /// The quiet timelines that got a request since the last call.
+    pub fn take_arrivals(&mut self) -> BTreeSet<TimelineId> {
+        std::mem::take(&mut self.arrived)
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.seen.len()
     }
 
     pub(crate) fn retain(&mut self, exists: impl Fn(&TimelineId) -> bool) {

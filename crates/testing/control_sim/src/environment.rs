@@ -21,6 +21,7 @@ use tonic::Status;
 
 use crate::Mutant;
 use crate::scale::lean::Unopposed;
+use crate::rules::Rule;
 use crate::sickness::LEADER;
 use crate::site::{Site, site};
 use crate::timelines::{self, ANY_TERM, Writer};
@@ -72,6 +73,14 @@ impl Environment for Simulated {
 
     fn spawn_blocking(&self, work: Box<dyn FnOnce() + Send>) {
         work();
+    }
+
+    fn audit(&self, difference: &dyn Fn() -> Option<String>) {
+        if site(|s| s.lean.is_none())
+            && let Some(detail) = difference()
+        {
+            site(|s| s.check(Rule::IncrementalPlansAreFull.broken(detail)));
+        }
     }
 }
 

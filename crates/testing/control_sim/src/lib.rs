@@ -27,6 +27,7 @@ mod recovery;
 mod rules;
 mod safekeeper;
 pub mod scale;
+mod shadow;
 mod sickness;
 mod site;
 mod timelines;

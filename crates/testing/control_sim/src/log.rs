@@ -72,6 +72,7 @@ pub struct Log {
     /// Saves time by encoding nothing and not copying the tables.
     pub is_quick: bool,
     pub events: Vec<String>,
+    pub shadow: crate::shadow::Shadow,
 }
 
 impl Log {
@@ -133,7 +134,9 @@ impl Log {
         let mut before = State::clone(&self.state);
         let mut tables = (!self.is_quick).then(|| self.state.0.tables().clone());
         let format = self.state.0.format();
+        self.shadow.follow(&self.state.0);
         let outcome = self.state.0.apply(entry);
+        self.shadow.check((&before, &self.state.0), entry, &outcome)?;
         let command = command(entry);
         if outcome != Ok(Outcome::Applied) {
             if self.trace {

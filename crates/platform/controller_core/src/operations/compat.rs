@@ -9,7 +9,7 @@ use lakebed_placement::operation::{Effect, Kind, Operation, OperationId, Operati
 use lakebed_placement::records::BranchRef;
 use lakebed_placement::{Name, State, Tenant};
 use lakebed_proto::settings::PASSWORDS_FROM;
-use lakebed_types::TimelineId;
+use lakebed_types::{TenantId, TimelineId};
 
 use super::{Context, Step};
 use crate::Leader;
@@ -142,8 +142,16 @@ pub fn adopt(core: &mut Leader, state: &State, stored: &Operations, term: u64, u
 
 /// What the settings say is unfinished, whether or not an operation is at it.
 pub fn unfinished(state: &State, term: u64) -> impl Iterator<Item = Operation> {
+    state
+        .tenants
+        .keys()
+        .flat_map(move |id| unfinished_in(state, *id, term))
+}
+
+/// Those of one tenant.
+pub fn unfinished_in(state: &State, tenant: TenantId, term: u64) -> impl Iterator<Item = Operation> {
     let primaries = state
-        .endpoints()
+        .endpoints_of(tenant)
         .filter(|found| found.endpoint.mode == Mode::Primary && found.endpoint.options.is_some());
     primaries.filter_map(move |found| adopted(found, term))
 }

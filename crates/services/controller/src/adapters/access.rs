@@ -258,7 +258,7 @@ impl Controller {
         let Subject::Named(tenant, branch) = subject else {
             return None;
         };
-        let state = self.raft.state();
+        let state = self.raft.applied();
         let (id, tenant) = state.find_tenant(tenant)?;
         let (timeline, _) =
             crate::base::wire::branch_by_any_name(&state, tenant, &branch.parse().ok()?).ok()?;
@@ -269,7 +269,7 @@ impl Controller {
         match subject {
             Subject::Cluster | Subject::Visible => None,
             Subject::Shared(tenant) | Subject::Timeline(tenant, _) => Some(*tenant),
-            Subject::Named(tenant, _) => self.raft.state().find_tenant(tenant).map(|(id, _)| id),
+            Subject::Named(tenant, _) => self.raft.applied().find_tenant(tenant).map(|(id, _)| id),
             Subject::Endpoint(name) => Some(self.find_endpoint(&self.raft.state(), name).ok()?.tenant.0),
             Subject::Job(name) => self.raft.state().find_job(name).map(|(_, job)| job.tenant),
         }

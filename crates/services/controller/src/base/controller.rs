@@ -33,7 +33,7 @@ use crate::base::mask_keys::MaskKeys;
 use crate::base::metrics::Metrics;
 use crate::base::nodes::Nodes;
 use crate::base::peers::Peers;
-use crate::base::raft_node::{RaftConfig, RaftNode, RaftStatus};
+use crate::base::raft_node::{Applied, RaftConfig, RaftNode, RaftStatus};
 use crate::base::wire;
 use crate::{lock, random};
 use refusals::Refusals;
@@ -75,6 +75,8 @@ pub struct Controller {
     pub(crate) maintenance: Claims,
     pub(crate) endpoints: Endpoints,
     pub(crate) waiters: waiters::Waiters,
+    /// The tenants in which an earlier release may have left an operation unfinished.
+    pub(crate) unfinished: Mutex<lakebed_placement::index::Agenda>,
     /// Held from the admission of an operation, or of a new branch's request ID, until it is recorded.
     pub(crate) beginning_operation: tokio::sync::RwLock<()>,
     pub(crate) accounting: crate::base::accounting::shared::Accounting,
@@ -141,9 +143,11 @@ impl Controller {
         peers: Peers,
         mask_keys: MaskKeys,
     ) -> anyhow::Result<Arc<Controller>> {
+        let mut core = Leader::new(config.timeouts());
+        core.index = raft.index();
         Ok(Arc::new(Controller {
             elected: Mutex::new(Instant::now()),
-            core: Mutex::new(Leader::new(config.timeouts())),
+            core: Mutex::new(core),
             endpoints: Endpoints::default(),
             config,
             raft,
@@ -158,6 +162,7 @@ impl Controller {
             conditions: watch::Sender::default(),
             maintenance: Claims::default(),
             waiters: Default::default(),
+            unfinished: Default::default(),
             beginning_operation: Default::default(),
             accounting: Default::default(),
             keys: Keys::default(),
@@ -273,6 +278,7 @@ impl Controller {
     pub(crate) fn replace_core(&self) {
         let mut core = lock(&self.core);
         (*core, *lock(&self.elected)) = (Leader::new(self.config.timeouts()), Instant::now());
+        core.index = self.raft.index();
     }
 
     pub(crate) fn condition(&self, node: NodeId) -> Condition {
@@ -460,7 +466,7 @@ impl Controller {
     pub(crate) async fn wait_until<T>(
         &self,
         what: &str,
-        mut look: impl FnMut(&State, &Observed) -> Result<Option<T>, Status>,
+        mut look: impl FnMut(&Applied<'_>, &Observed) -> Result<Option<T>, Status>,
     ) -> Result<T, Status> {
         let patience = Duration::from_millis(self.config.wait_ms);
         let deadline = tokio::time::Instant::now() + patience;
@@ -469,7 +475,7 @@ impl Controller {
             // Marked as seen before the look, so that a change after it wakes the wait below.
             let failed = applied.borrow_and_update().failed.clone();
             observed.mark_unchanged();
-            if let Some(found) = look(&self.raft.state(), &observed.borrow())? {
+            if let Some(found) = look(&self.raft.applied(), &observed.borrow())? {
                 return Ok(found);
             }
             if let Some(reason) = failed {

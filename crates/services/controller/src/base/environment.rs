@@ -32,6 +32,8 @@ pub trait Environment: Sync {
     fn probe(&self, orders: v1::HealthOrders) -> BoxFuture<'static, v1::HealthReport>;
     /// Starts work that may block its thread.
     fn spawn_blocking(&self, work: Box<dyn FnOnce() + Send>);
+    /// Offers to compare an incremental result with the full one. `difference` visits the whole state.
+    fn audit(&self, _difference: &dyn Fn() -> Option<String>) {}
 }
 
 /// A proposer that has won its term and writes nothing. It disconnects when it is dropped.

@@ -42,6 +42,7 @@ use tokio::sync::{oneshot, watch};
 use crate::base::environment::unix_micros;
 use disk::DiskError;
 use driver::{Driver, Input};
+pub(crate) use machine::Applied;
 use machine::StateMachine;
 pub use membership::MemberChange;
 use stamps::Stamps;
@@ -409,6 +410,16 @@ impl RaftNode {
     /// The state that this member has applied. To be held briefly: the driver waits for it.
     pub fn state(&self) -> RwLockReadGuard<'_, State> {
         self.machine.state()
+    }
+
+    /// As [`state`](Self::state), with its index.
+    pub(crate) fn applied(&self) -> Applied<'_> {
+        self.machine.applied()
+    }
+
+    /// The index of the applied state, for the leader's core.
+    pub(crate) fn index(&self) -> lakebed_controller_core::index::Index {
+        lakebed_controller_core::index::Index::shared(self.machine.index.clone())
     }
 
     /// The tables that this member has applied. They match a [`state`](Self::state) that the caller holds. Drop them soon: the

@@ -21,6 +21,7 @@ use lakebed_types::{PgVersion, ShardIdentity, TenantId, TimelineId};
 use tonic::Status;
 use tonic::metadata::MetadataValue;
 
+use crate::base::raft_node::Applied;
 use crate::base::raft_node::ProposeError;
 pub use lakebed_control_client::controller::retention_to_wire;
 pub use lakebed_controller_core::status::nodes::location;
@@ -49,7 +50,7 @@ pub fn branch_name(text: &str) -> Result<Name, Status> {
 }
 
 /// The tenant that a request names, by name or by id.
-pub fn tenant<'a>(state: &'a State, text: &str) -> Result<(TenantId, &'a Tenant), Status> {
+pub fn tenant<'a>(state: &'a Applied<'_>, text: &str) -> Result<(TenantId, &'a Tenant), Status> {
     // Checked first, so that whatever is echoed is short and printable.
     if text.parse::<TenantId>().is_err() {
         name(text)?;
@@ -155,11 +156,7 @@ pub(crate) fn branch_by_any_name<'a>(
 }
 
 /// The filter of a list. An empty name selects everything.
-pub(crate) fn scope(
-    state: &State,
-    tenant_name: &str,
-    branch_name: &str,
-) -> Result<impl Fn(TenantId, TimelineId) -> bool + use<>, Status> {
+pub(crate) fn scope(state: &Applied<'_>, tenant_name: &str, branch_name: &str) -> Result<Scope, Status> {
     let (only_tenant, only_timeline) = match (tenant_name, branch_name) {
         ("", "") => (None, None),
         ("", _) => return Err(Status::invalid_argument("a branch needs a tenant")),
@@ -169,9 +166,16 @@ pub(crate) fn scope(
             (Some(id), Some(branch(found, &name(branch_name)?)?.0))
         }
     };
-    Ok(move |tenant, timeline| {
-        only_tenant.is_none_or(|id| id == tenant) && only_timeline.is_none_or(|id| id == timeline)
-    })
+    Ok(Scope(only_tenant, only_timeline))
+}
+
+/// What a list is limited to.
+pub(crate) struct Scope(pub Option<TenantId>, Option<TimelineId>);
+
+impl Scope {
+    pub fn has(&self, tenant: TenantId, timeline: TimelineId) -> bool {
+        self.0.is_none_or(|id| id == tenant) && self.1.is_none_or(|id| id == timeline)
+    }
 }
 
 /// Refuses a snapshot.

@@ -3,7 +3,7 @@
 use lakebed_control_client::operations::RequestId;
 use lakebed_placement::entry::UpgradeStep;
 use lakebed_placement::operation::Kind;
-use lakebed_placement::{Rejection, State, TimelineState};
+use lakebed_placement::{Rejection, TimelineState};
 use lakebed_proto::v1;
 use lakebed_types::{Generation, Lsn, TenantId, TimelineId};
 use tonic::Status;
@@ -12,6 +12,7 @@ use super::replacements::KeepFor;
 use super::restore::{branch_in_turn, replace};
 use crate::base::branch_point::At;
 use crate::base::controller::Controller;
+use crate::base::raft_node::Applied;
 use crate::base::{Answer, Result, random_id, wire};
 use crate::work::branches::expires;
 use crate::work::restore::keep_as;
@@ -120,7 +121,7 @@ pub async fn switch_branch(
 }
 
 /// An active branch, by name or timeline ID.
-pub(super) fn active(state: &State, tenant: &str, branch: &str) -> Result<(TenantId, TimelineId)> {
+pub(super) fn active(state: &Applied<'_>, tenant: &str, branch: &str) -> Result<(TenantId, TimelineId)> {
     let (id, tenant) = wire::tenant(state, tenant)?;
     let name = match branch.parse() {
         Ok(timeline) => tenant

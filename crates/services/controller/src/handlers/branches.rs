@@ -165,7 +165,7 @@ pub async fn create_and_warn(
     );
     let created = create_branch(controller, owner.map(|it| it.name), request).await?;
     let source = || {
-        let state = controller.raft.state();
+        let state = controller.raft.applied();
         let (id, tenant) = state.find_tenant(&created.tenant_name)?;
         Some((id, *tenant.branches.get(&from.ok()?)?))
     };

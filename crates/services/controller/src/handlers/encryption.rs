@@ -6,7 +6,7 @@ use futures::StreamExt;
 use lakebed_crypto::TenantKey;
 use lakebed_keys::{KeyRecord, KeyUri, ProviderError};
 use lakebed_placement::encryption::{EncryptionChange, WrappedTenantKey};
-use lakebed_placement::{Change, Outcome, Rejection, State, Tenant};
+use lakebed_placement::{Change, Outcome, Rejection, Tenant};
 use lakebed_proto::v1::tenant_keys_client::TenantKeysClient;
 use lakebed_proto::v1::{self, KeyState};
 use lakebed_types::{NodeId, TenantId};
@@ -14,6 +14,7 @@ use tonic::Status;
 
 use crate::base::controller::Controller;
 use crate::base::nodes::Nodes;
+use crate::base::raft_node::Applied;
 use crate::base::{Result, wire};
 use crate::work::leader::keys::AT_A_TIME;
 use crate::work::reconciler::keys::NODE_TIMEOUT;
@@ -31,7 +32,7 @@ fn unusable(uri: &str, error: ProviderError) -> Status {
 }
 
 /// A live tenant, or else a deleted one: it needs its key for as long as it can be restored.
-fn live_or_deleted<'a>(state: &'a State, name_or_id: &str) -> Result<(TenantId, &'a Tenant)> {
+fn live_or_deleted<'a>(state: &'a Applied<'_>, name_or_id: &str) -> Result<(TenantId, &'a Tenant)> {
     wire::tenant(state, name_or_id).or_else(|missing| state.find_deleted_tenant(name_or_id).ok_or(missing))
 }
 

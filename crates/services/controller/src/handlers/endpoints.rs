@@ -11,7 +11,7 @@ use lakebed_auth::Principal;
 use lakebed_controller_core::endpoints::resize;
 use lakebed_controller_core::hidden_settings::LookBackMark;
 use lakebed_controller_core::inheritance;
-use lakebed_placement::endpoint::{EndpointChange, Mode};
+use lakebed_placement::endpoint::{EndpointChange, Located, Mode};
 use lakebed_placement::policies::{Policy, PolicyChange};
 use lakebed_placement::records::BranchRef;
 use lakebed_placement::replicated::TableChange;
@@ -124,9 +124,7 @@ pub async fn create_with_policy(
     };
     commit(log, tenant, change, (id, Policy::default()), policy).await?;
     let created = log.look(|state| {
-        let found = state
-            .endpoints()
-            .find(|found| found.endpoint.id == id && found.tenant.0 == tenant);
+        let found = state.endpoints_of(tenant).find(|found| found.endpoint.id == id);
         let found = found.ok_or_else(|| Status::not_found("the endpoint was deleted meanwhile"))?;
         Ok(controller.describe(found))
     });
@@ -166,17 +164,25 @@ pub async fn list_endpoints(
         return Err(Status::invalid_argument("page_token is not from this list"));
     }
     log.look(|state| {
-        let is_in_scope = wire::scope(state, &request.tenant, &request.branch)?;
-        let selected = state.endpoints().filter(|found| {
-            is_in_scope(found.tenant.0, found.timeline.0)
+        let scope = wire::scope(state, &request.tenant, &request.branch)?;
+        let is_listed = |found: &Located<'_>| {
+            scope.has(found.tenant.0, found.timeline.0)
                 && reader.sees(Some(found.tenant.0))
                 && !(request.awake && views.is_suspended(found))
-        });
-        let items = selected.map(|found| (found.name.to_string(), found)).collect();
-        let (endpoints, next_page_token) =
-            lists::page(items, request.page_size, &request.page_token, |found| {
-                views.describe(found)
-            });
+        };
+        let keyed = |found: Located<'_>| (found.name.to_string(), views.describe(found));
+        let (size, token) = (request.page_size, &request.page_token);
+        let (endpoints, next_page_token) = match scope.0 {
+            Some(tenant) => {
+                let own = state.endpoints_of(tenant).filter(is_listed);
+                let items = own.map(|found| (found.name.to_string(), found)).collect();
+                lists::page(items, size, token, |found| views.describe(found))
+            }
+            None => {
+                let rest = state.index.endpoints_after(state, token.parse().ok());
+                lists::first_page(rest.filter(is_listed), size, keyed)
+            }
+        };
         Ok(v1::ListEndpointsResponse {
             endpoints,
             next_page_token,

@@ -213,10 +213,10 @@ pub async fn list_jobs(
         return Err(Status::invalid_argument("page_token is not from this list"));
     }
     log.look(|state| {
-        let is_in_scope = wire::scope(state, &request.tenant, &request.branch)?;
+        let scope = wire::scope(state, &request.tenant, &request.branch)?;
         let selected = state
             .jobs()
-            .filter(|(_, job)| is_in_scope(job.tenant, job.timeline) && reader.sees(Some(job.tenant)));
+            .filter(|(_, job)| scope.has(job.tenant, job.timeline) && reader.sees(Some(job.tenant)));
         let items = selected.map(|found| (found.0.to_string(), found)).collect();
         let (jobs, next_page_token) = lists::page(items, request.page_size, &request.page_token, |found| {
             describe_job(views, state, found, Detail::Summary)

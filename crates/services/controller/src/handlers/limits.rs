@@ -28,11 +28,12 @@ pub async fn list_limits(
     request: v1::ListLimitsRequest,
 ) -> Result<v1::LimitList> {
     controller.read_barrier().await?;
+    let only = match request.tenant.as_str() {
+        "" => None,
+        name => Some(wire::tenant(&controller.raft.applied(), name)?.0),
+    };
     decide(controller, |core, state, tables| {
-        let tenants = match request.tenant.as_str() {
-            "" => limits::limited(core, state, tables),
-            name => [wire::tenant(state, name)?.0].into(),
-        };
+        let tenants = only.map_or_else(|| limits::limited(core, state, tables), |id| [id].into());
         let visible = tenants.into_iter().filter(|id| reader.sees(Some(*id)));
         let (items, mut list) = (
             visible.map(|id| (id.to_string(), id)).collect(),

@@ -26,12 +26,21 @@ pub fn page<I, T: prost::Message>(
 ) -> (Vec<T>, String) {
     items.retain(|(key, _)| key.as_str() > token);
     items.sort_unstable_by(|a, b| a.0.cmp(&b.0));
+    first_page(items.into_iter(), size, |(key, item)| (key, render(item)))
+}
+
+/// As [`page`], for items that follow the token in order. `render` also returns an item's key.
+pub fn first_page<I, T: prost::Message>(
+    items: impl Iterator<Item = I>,
+    size: u32,
+    render: impl Fn(I) -> (String, T),
+) -> (Vec<T>, String) {
     let (mut page, mut bytes, mut last) = (Vec::new(), 0, String::new());
-    for (key, item) in items {
+    for item in items {
         if size != 0 && (page.len() >= size as usize || bytes >= MAX_PAGE_BYTES) {
             return (page, last);
         }
-        let item = render(item);
+        let (key, item) = render(item);
         (bytes, last) = (bytes + item.encoded_len(), key);
         page.push(item);
     }

@@ -5,9 +5,9 @@
 
 use lakebed_control_client::operations::RequestId;
 use lakebed_controller_core::inheritance::{self, options_of};
+use lakebed_placement::Rejection;
 use lakebed_placement::operation::{Kind, Operation};
 use lakebed_placement::records::BranchRef;
-use lakebed_placement::{Rejection, State};
 use lakebed_proto::v1;
 use lakebed_proto::v1::restore_branch_request::At as WireAt;
 use lakebed_types::{Lsn, TenantId, TimelineId};
@@ -18,6 +18,7 @@ use super::owners::{self, Owner};
 use super::replacements::KeepFor;
 use crate::base::branch_point::At;
 use crate::base::controller::Controller;
+use crate::base::raft_node::Applied;
 use crate::base::restored::Target;
 use crate::base::{Answer, Result, notices, wire};
 use crate::work::branches::{earlier, request_tag};
@@ -126,7 +127,7 @@ pub(super) async fn plan_reset(
     Ok(operation)
 }
 
-fn reset_source(state: &State, branch: &BranchRef, from: &str) -> Result<TimelineId> {
+fn reset_source(state: &Applied<'_>, branch: &BranchRef, from: &str) -> Result<TimelineId> {
     let (id, name, own) = (branch.tenant, &branch.name, branch.timeline);
     let source = match from {
         "" => state.reset_source(id, own).map_err(|reason| {

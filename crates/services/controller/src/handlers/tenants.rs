@@ -20,6 +20,7 @@ use tonic::Status;
 use super::encryption::{self, new_key};
 use crate::base::controller::{Controller, PROPOSE_TIMEOUT};
 use crate::base::mask_keys::Owner;
+use crate::base::raft_node::Applied;
 use crate::base::{Result, random_id, wire};
 use crate::work::{Log, Views, operations};
 
@@ -177,7 +178,7 @@ pub async fn update_tenant(
     // The lock excludes this leader's other changes, and the term those of any other leader.
     let settings = changing_settings.lock().await;
     let term = raft.flush(PROPOSE_TIMEOUT).await.map_err(wire::not_proposed)?;
-    let (tenant, update) = merge(&raft.state(), &request)?;
+    let (tenant, update) = merge(&raft.applied(), &request)?;
     tracing::info!(%tenant, ?update, "changing tenant settings");
     let commands = update.commands(tenant);
     // A controller that joins later starts from a snapshot, so it never reads this entry.
@@ -347,7 +348,7 @@ pub async fn protect_tenant(
 }
 
 /// Completes the settings of which a request gives only a part.
-fn merge(state: &State, request: &v1::UpdateTenantRequest) -> Result<(TenantId, TenantUpdate)> {
+fn merge(state: &Applied<'_>, request: &v1::UpdateTenantRequest) -> Result<(TenantId, TenantUpdate)> {
     let (id, tenant) = wire::tenant(state, &request.tenant)?;
     if state.cluster.is_none() && request.protected.or(request.secondaries).is_some() {
         return Err(wire::rejected(&Rejection::UpgradeIncomplete));

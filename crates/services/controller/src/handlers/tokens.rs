@@ -5,9 +5,9 @@
 
 use lakebed_auth::token::Claims;
 use lakebed_auth::{Grant, Principal, Role, unix_seconds};
+use lakebed_placement::Name;
 use lakebed_placement::access::{Token, TokenChange};
 use lakebed_placement::endpoint::{Located, Mode};
-use lakebed_placement::{Name, State};
 use lakebed_proto::v1;
 use lakebed_transport::{Caller, Security};
 use tonic::Status;
@@ -15,6 +15,7 @@ use tonic::Status;
 use crate::base::audit::with_audit_result;
 use crate::base::controller::Controller;
 use crate::base::controller::work::Signing;
+use crate::base::raft_node::Applied;
 use crate::base::{Answer, Result, wire};
 use crate::work::tokens::{
     COMPUTE_TTL_SECONDS, DAY, change_tokens, claims, cluster, micros, new_id, signer, trust,
@@ -46,7 +47,7 @@ fn info(id: &str, token: &Token) -> v1::TokenInfo {
 }
 
 /// The grant that a request asks for, and its scope for people.
-fn grant(state: &State, request: &v1::CreateTokenRequest) -> Result<(Grant, String)> {
+fn grant(state: &Applied<'_>, request: &v1::CreateTokenRequest) -> Result<(Grant, String)> {
     let role = request.role.parse::<Role>().ok().filter(|role| !role.is_node());
     let role = role.ok_or_else(|| {
         Status::invalid_argument("the role must be admin, tenant-admin, viewer, branches, compute or replica")
@@ -162,7 +163,7 @@ pub async fn compute_token(
 ) -> Result<v1::ComputeToken> {
     check_authenticated(caller)?;
     let standby = endpoint.strip_suffix("/standby");
-    let find = |state: &State| {
+    let find = |state: &Applied<'_>| {
         views
             .find_endpoint(state, standby.unwrap_or(endpoint))
             .map(compute_grant)

@@ -17,6 +17,7 @@ use super::replacements::KeepFor;
 use super::restore::branch_in_turn;
 use crate::base::controller::Controller;
 use crate::base::nodes::NodeError;
+use crate::base::raft_node::Applied;
 use crate::base::{Result, wire};
 use crate::work::operations::upgrade::MAX_TIMEOUT_SECONDS;
 use crate::work::{Log, operations};
@@ -38,7 +39,7 @@ fn check_request(request: &v1::UpgradeBranchRequest) -> Result<()> {
     Err(Status::invalid_argument(problem))
 }
 
-fn upgrade_of(state: &State, tenant: &str, request: &v1::UpgradeBranchRequest) -> Result<Upgrade> {
+fn upgrade_of(state: &Applied<'_>, tenant: &str, request: &v1::UpgradeBranchRequest) -> Result<Upgrade> {
     let ((id, timeline), mut upgrade) = (active(state, tenant, &request.branch)?, Upgrade::default());
     let name = |text: &str| (!text.is_empty()).then(|| wire::name(text)).transpose();
     (upgrade.name, upgrade.keep_as) = (name(&request.name)?, name(&request.keep_as)?);

@@ -116,7 +116,6 @@ async fn lead(controller: &Arc<Controller>, task: Task, work: &mut JoinSet<()>) 
                 work.spawn(health::assess(controller.clone()));
                 work.spawn(residents::run(controller.clone()));
                 work.spawn(maintenance::run(controller.clone()));
-                work.spawn(endpoints::index(controller.clone()));
                 work.spawn(endpoints::run(controller.clone()));
                 work.spawn(task(controller.clone()));
                 work.spawn(lake::run(controller.clone()));

@@ -1,7 +1,5 @@
 //! Reads and changes the replicated state. A command of a newer format is proposed only when every controller reads it.
 
-use std::ops::Deref;
-
 use lakebed_auth::Authority;
 use lakebed_blobstore::BlobStore;
 use lakebed_placement::access::AuditRecord;
@@ -19,6 +17,7 @@ use tonic::{Code, Status};
 
 use crate::base::controller::{Controller, PROPOSE_TIMEOUT};
 use crate::base::environment::unix_micros;
+use crate::base::raft_node::Applied;
 use crate::base::{Result, wire};
 
 #[derive(Clone, Copy)]
@@ -30,8 +29,8 @@ impl<'a> Log<'a> {
     }
 
     /// The applied state, which may be stale.
-    pub fn state(self) -> impl Deref<Target = State> + 'a {
-        self.0.raft.state()
+    pub fn state(self) -> Applied<'a> {
+        self.0.raft.applied()
     }
 
     /// Adds the start of a branch's history, for which the state alone does not suffice. The caller holds `state`.
@@ -96,9 +95,9 @@ impl<'a> Log<'a> {
     }
 
     /// Looks at a state that is as new as any answer given before.
-    pub async fn look<T>(self, look: impl FnOnce(&State) -> Result<T, Status>) -> Result<T> {
+    pub async fn look<T>(self, look: impl FnOnce(&Applied<'_>) -> Result<T, Status>) -> Result<T> {
         self.0.read_barrier().await?;
-        look(&self.0.raft.state())
+        look(&self.state())
     }
 
     /// The running and recent operations, as current as a [`look`](Self::look).
@@ -289,7 +288,7 @@ impl<'a> Log<'a> {
 
     /// Applies the change to a copy. In the log, even an entry without effect raises the format, which rules out a downgrade.
     async fn rehearse(self, change: TableChange) -> Result<Outcome> {
-        let copy = self.look(|state| Ok((state.clone(), Tables::clone(&self.0.raft.tables()))));
+        let copy = self.look(|state| Ok((State::clone(state), Tables::clone(&self.0.raft.tables()))));
         let (mut state, mut tables) = copy.await?;
         let entry = LogEntry::Tables {
             at_unix_micros: unix_micros().max(state.clock_unix_micros),

@@ -5,13 +5,14 @@ use lakebed_placement::records::BranchRef;
 use lakebed_placement::records::succession::NewBranch;
 use lakebed_placement::replicated::Recall;
 use lakebed_placement::replicated::TableChange;
-use lakebed_placement::{Change, Command, Rejection, State};
+use lakebed_placement::{Change, Command, Rejection};
 use lakebed_proto::convert;
 use lakebed_types::TimelineId;
 use tonic::Status;
 
 use crate::base::branch_point::BranchPoint;
 use crate::base::controller::Controller;
+use crate::base::raft_node::Applied;
 use crate::base::{Result, random_id, wire};
 use crate::work::branches::expires;
 use crate::work::uses::note;
@@ -91,8 +92,11 @@ fn temporary_suffix(timeline: TimelineId) -> String {
 
 /// The deletion of a branch that exists only for this temporary endpoint. It is purged at once, or it would keep
 /// its point readable after the purge of its parent.
-pub(crate) fn release(state: &State, endpoint: &str) -> Option<Change> {
-    let found = state.find_endpoint(endpoint).filter(is_temporary)?;
+pub(crate) fn release(state: &Applied<'_>, endpoint: &str) -> Option<Change> {
+    let found = state
+        .index
+        .find_endpoint(state, &endpoint.parse().ok()?)
+        .filter(is_temporary)?;
     let ((tenant, owner), (timeline, host)) = (found.tenant, found.timeline);
     let is_generated = owner
         .name_of(timeline)?

@@ -17,8 +17,8 @@ use std::time::Duration;
 
 use lakebed_controller_core::steps::{self, Effects};
 use lakebed_placement::plan::Action;
-use lakebed_placement::reconcile::{Completion, Scheduler, Step, due};
-use lakebed_placement::{Call, Command, Intent, NodeRole, Observed, State};
+use lakebed_placement::reconcile::{Completion, Plans, Scheduler, Step, due};
+use lakebed_placement::{Call, Command, Intent, NodeRole, Observed};
 use lakebed_proto::v1;
 use lakebed_types::TimelineId;
 use lakebed_types::fence::FencingToken;
@@ -27,7 +27,7 @@ use tokio::time::Instant;
 
 use crate::base::controller::work::Waiting;
 use crate::base::controller::{Controller, PROPOSE_TIMEOUT};
-use crate::base::environment::unix_micros;
+use crate::base::environment::{self, unix_micros};
 use crate::lock;
 pub(crate) use call::{CallError, Progress};
 
@@ -41,6 +41,7 @@ const SLOW_PLAN: Duration = Duration::from_millis(2);
 struct Reconciler {
     controller: Arc<Controller>,
     scheduler: Scheduler<CallError>,
+    plans: Plans,
     running: JoinSet<(Step, Completion<CallError>)>,
     origin: Instant,
 }
@@ -50,6 +51,7 @@ pub(crate) async fn run(controller: Arc<Controller>) {
     let mut reconciler = Reconciler {
         controller: controller.clone(),
         scheduler: Scheduler::default(),
+        plans: Plans::default(),
         running: JoinSet::new(),
         origin: Instant::now(),
     };
@@ -61,7 +63,11 @@ pub(crate) async fn run(controller: Arc<Controller>) {
         status.mark_unchanged();
         let began = Instant::now();
         let pause = reconciler.start_steps();
-        // Planning blocks the log. In a large cluster, a plan therefore lasts for as long as it took.
+        if pause == Some(Duration::ZERO) {
+            tokio::task::yield_now().await;
+            continue;
+        }
+        // Planning blocks the log. In a large tenant, a plan therefore lasts for as long as it took.
         if began.elapsed() > SLOW_PLAN && reconciler.continue_plan(began.elapsed()).await {
             continue;
         }
@@ -77,10 +83,13 @@ pub(crate) async fn run(controller: Arc<Controller>) {
 impl Reconciler {
     /// Starts what is due, and returns how soon something else becomes due.
     fn start_steps(&mut self) -> Option<Duration> {
-        let (planned, deadline) = self.plan();
+        let deadline = self.plan();
+        if deadline == Some(Duration::ZERO) {
+            return deadline;
+        }
         let now = self.origin.elapsed();
         // The runtime begins with the task that it was given last, and that is to be the first step: shards, which take longest.
-        for step in self.scheduler.start(planned, now).into_iter().rev() {
+        for step in self.scheduler.start_due(now).into_iter().rev() {
             self.spawn(step);
         }
         self.show_waiting();
@@ -118,32 +127,38 @@ impl Reconciler {
         }
     }
 
-    fn plan(&self) -> (Vec<Intent>, Option<Duration>) {
+    fn plan(&mut self) -> Option<Duration> {
         let controller = &self.controller;
         let raft = controller.raft_status();
         controller.metrics.applied_index.set(gauge(raft.applied));
         controller.metrics.term.set(gauge(raft.term));
         let conditions = controller.conditions.borrow().clone();
-        let state = controller.raft.state();
+        let state = controller.raft.applied();
         let addresses: BTreeSet<&str> = state.nodes.values().map(|node| node.address.as_str()).collect();
         controller.nodes.keep(&addresses);
-        self.count(&state);
+        let (now, mut pause) = ((unix_micros(), self.origin.elapsed()), None);
         // Nobody waits for something to be forgotten.
         controller.observed.send_if_modified(|observed| {
-            observed.prune(&state);
+            pause = self
+                .plans
+                .update(&mut self.scheduler, state.parts(), (observed, &conditions), now);
             false
         });
-        due(&state, &controller.observed.borrow(), &conditions, unix_micros())
-    }
-
-    fn count(&self, state: &State) {
-        let metrics = &self.controller.metrics;
+        if pause != Some(Duration::ZERO) {
+            environment::current().audit(&|| {
+                let mut observed = controller.observed.borrow().clone();
+                observed.prune(&state);
+                let full = BTreeSet::from_iter(due(&state, &observed, &conditions, now.0).0);
+                let own = BTreeSet::from_iter(self.scheduler.planned().cloned());
+                (own != full).then(|| format!("the plans differ in {:?}", &own ^ &full))
+            });
+        }
+        let metrics = &controller.metrics;
         metrics.nodes.set(gauge(state.nodes.len()));
         metrics.tenants.set(gauge(state.tenants.len()));
-        let counts = state.tenants.values().map(|tenant| tenant.timelines.len());
-        metrics.timelines.set(gauge(counts.sum::<usize>()));
-        let changing = state.timelines().filter(|timeline| timeline.is_changing());
-        metrics.safekeepers_changing.set(gauge(changing.count()));
+        metrics.timelines.set(gauge(state.index.timelines()));
+        metrics.safekeepers_changing.set(gauge(self.plans.changing()));
+        pause
     }
 
     fn finish(&mut self, finished: Result<(Step, Completion<CallError>), JoinError>) {
@@ -155,7 +170,7 @@ impl Reconciler {
             Err(error) => {
                 // A panic in a step. Which lane it held is not known, so all steps begin anew.
                 tracing::error!(%error, "a step of the reconciler failed");
-                (self.running, self.scheduler) = Default::default();
+                (self.running, self.scheduler, self.plans) = Default::default();
             }
         }
     }

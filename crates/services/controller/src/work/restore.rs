@@ -2,18 +2,19 @@
 
 use lakebed_placement::operation::Replacement;
 use lakebed_placement::records::BranchRef;
-use lakebed_placement::{Name, Rejection, State};
+use lakebed_placement::{Name, Rejection};
 use lakebed_types::TimelineId;
 
 use super::{BranchPoints, Log};
 use crate::base::branch_point::At;
 use crate::base::controller::Controller;
 use crate::base::environment::unix_micros;
+use crate::base::raft_node::Applied;
 use crate::base::{Result, random_id, wire};
 use crate::work::operations::backup_name;
 
 /// The given name for a branch's previous state, or else a free one.
-pub(crate) fn keep_as(state: &State, branch: &BranchRef, given: &str) -> Result<Name> {
+pub(crate) fn keep_as(state: &Applied<'_>, branch: &BranchRef, given: &str) -> Result<Name> {
     let taken = &wire::tenant(state, &branch.tenant.to_string())?.1.branches;
     let mut time = unix_micros();
     loop {

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
-use lakebed_controller_core::snapshots::surplus;
+use lakebed_controller_core::snapshots::{has_work, surplus_in};
+use lakebed_placement::index::Agenda;
 use lakebed_placement::records::snapshots::{NewSnapshot, Period};
 use lakebed_placement::records::{BranchRef, RecordChange};
 use lakebed_placement::{Name, Outcome, Tenant};
@@ -17,6 +18,8 @@ use crate::base::controller::Controller;
 use crate::base::environment::unix_micros;
 use crate::base::{Result, random_id, wire};
 use crate::rfc3339;
+
+const DAY_MICROS: i64 = 86_400_000_000;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
@@ -125,20 +128,24 @@ async fn prune(controller: &Controller, (tenant, timeline): (TenantId, TimelineI
 
 /// Runs while this member manages the cluster.
 pub async fn follow_schedules(controller: &Controller) {
-    let mut idle_at = None;
+    let (mut agenda, mut day) = (Agenda::default(), None);
     loop {
         tokio::time::sleep(INTERVAL).await;
         let now = unix_micros();
-        // An idle cluster is scanned only every five seconds.
-        let inputs = Some((controller.raft_status().applied, now / 5_000_000));
-        if std::mem::replace(&mut idle_at, inputs) == inputs {
-            continue;
+        // Every period begins at midnight.
+        if day.replace(now / DAY_MICROS) != Some(now / DAY_MICROS) {
+            agenda = Agenda::default();
         }
-        let due = controller.decide(|core, state| core.snapshots.due(state, now));
+        let tenants: Vec<_> = {
+            let state = controller.raft.applied();
+            let selected = agenda.select(state.parts(), |id, tenant| has_work(&state, (id, tenant), now));
+            selected.iter().map(|(id, _)| *id).collect()
+        };
+        let due = controller.decide(|core, state| core.snapshots.due_in(state, &tenants, now));
         stream::iter(due)
             .for_each_concurrent(AT_A_TIME, |due| take_scheduled(controller, due))
             .await;
-        let surplus = surplus(&controller.raft.state(), now);
+        let surplus = surplus_in(&controller.raft.state(), &tenants, now);
         stream::iter(surplus)
             .for_each_concurrent(AT_A_TIME, |snapshot| prune(controller, snapshot))
             .await;

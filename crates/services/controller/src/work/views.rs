@@ -19,6 +19,7 @@ use super::Log;
 use crate::base::controller::Controller;
 use crate::base::controller::creations::Creations;
 use crate::base::environment::unix_micros;
+use crate::base::raft_node::Applied;
 use crate::base::{Result, wire};
 
 #[derive(Clone, Copy)]
@@ -105,7 +106,7 @@ impl<'a> Views<'a> {
             || format!("timeline {timeline}"),
             |name| format!("branch '{name}'"),
         );
-        let look = |state: &State, _: &_| {
+        let look = |state: &Applied<'_>, _: &_| {
             let gone = || Status::not_found(format!("{what} was deleted meanwhile"));
             let tenant = state.tenants.get(&id).ok_or_else(gone)?;
             let found = tenant
@@ -170,10 +171,8 @@ impl<'a> Views<'a> {
         tenant: TenantId,
         timeline: Option<TimelineId>,
     ) -> Vec<v1::EndpointInfo> {
-        let own = state.endpoints().filter(|found| {
-            found.tenant.0 == tenant
-                && timeline.is_none_or(|id| id == found.timeline.0)
-                && found.endpoint.agent.is_some()
+        let own = state.endpoints_of(tenant).filter(|found| {
+            timeline.is_none_or(|id| id == found.timeline.0) && found.endpoint.agent.is_some()
         });
         own.map(|found| self.0.describe(found)).collect()
     }

@@ -8,6 +8,7 @@ use anyhow::{Context, ensure};
 use futures::StreamExt;
 use futures::future::join_all;
 use lakebed_placement::ancestry::AncestryChange;
+use lakebed_placement::index::Agenda;
 use lakebed_placement::recovery::aftermath;
 use lakebed_placement::replicated::TableChange;
 use lakebed_proto::v1::timeline_trims_client::TimelineTrimsClient;
@@ -31,29 +32,28 @@ const PAGESERVER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Runs while this member manages the cluster.
 pub(super) async fn run(controller: Arc<Controller>) {
-    let (controller, mut idle_at) = (&*controller, None);
+    let (controller, mut agenda) = (&*controller, Agenda::default());
     let mut fenced = BTreeSet::new();
     loop {
         tokio::time::sleep(INTERVAL).await;
-        let applied = Some(controller.raft_status().applied);
-        let (deep, mut untrimmed) = {
-            let (state, tables) = (controller.raft.state(), controller.raft.tables());
-            if idle_at == applied
-                || !tables.is_enabled()
-                || aftermath::held_until(&state, unix_micros()).is_some()
-            {
+        let (mut deep, mut untrimmed) = (Vec::new(), Vec::new());
+        {
+            let (state, tables) = (controller.raft.applied(), controller.raft.tables());
+            if !tables.is_enabled() || aftermath::held_until(&state, unix_micros()).is_some() {
                 continue;
             }
-            let deep = state.tenants.iter().flat_map(|(id, tenant)| {
-                tables
-                    .ancestry()
-                    .too_deep(&state, tenant)
-                    .into_iter()
-                    .map(|backup| TableChange::Ancestry(*id, backup, AncestryChange::Flatten))
+            agenda.select(state.parts(), |id, tenant| {
+                let backups = tables.ancestry().too_deep(&state, tenant);
+                let own = tables.ancestry().untrimmed_of(&state, id, tenant);
+                deep.extend(
+                    backups
+                        .iter()
+                        .map(|it| TableChange::Ancestry(id, *it, AncestryChange::Flatten)),
+                );
+                untrimmed.extend(&own);
+                !backups.is_empty() || !own.is_empty()
             });
-            (deep.collect::<Vec<_>>(), tables.ancestry().untrimmed(&state))
-        };
-        idle_at = applied.filter(|_| deep.is_empty() && untrimmed.is_empty());
+        }
         for change in deep {
             if let Err(status) = Log::of(controller).propose_table(change).await {
                 tracing::warn!(

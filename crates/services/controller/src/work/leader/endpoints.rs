@@ -4,11 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lakebed_controller_core::endpoints::{self, Step};
-use lakebed_controller_core::index::Index;
 use lakebed_placement::endpoint::{EndpointChange, Located};
 use lakebed_placement::{Outcome, State};
 use lakebed_proto::v1;
-use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::TICK;
@@ -83,19 +81,6 @@ impl Controller {
             tracing::info!(endpoint = %name, %agent, take_over, "endpoint assigned");
         }
         Ok(())
-    }
-}
-
-/// Keeps the index current while this member manages the cluster.
-pub(crate) async fn index(controller: Arc<Controller>) {
-    loop {
-        let began = Instant::now();
-        if !controller.decide(|core, state| core.index.is_current(state)) {
-            let mut index = Index::of(&controller.raft.state());
-            std::mem::swap(&mut controller.core().index, &mut index);
-        }
-        // Indexing blocks the log, so a large state is indexed less often.
-        tokio::time::sleep(TICK + 4 * began.elapsed()).await;
     }
 }
 

@@ -81,7 +81,7 @@ async fn carry_out(controller: &Controller, row: &Follower, work: Work) -> Resul
                 .await?;
             return followers::propose(controller, row.edit(Edit::Consistent(copy, head.lsn))).await;
         }
-        Work::Switch(copy) => Goal::Refresh(copy, keep_as(&controller.raft.state(), &row.branch, "")?),
+        Work::Switch(copy) => Goal::Refresh(copy, keep_as(&controller.raft.applied(), &row.branch, "")?),
         Work::Rewind(fork) => match rewind(controller, row, fork).await {
             Err(status)
                 if matches!(

@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use futures::StreamExt;
-use lakebed_controller_core::expiry;
+use lakebed_controller_core::expiry::{self, Due};
 use lakebed_controller_core::horizons::Horizons;
+use lakebed_placement::index::Agenda;
 use lakebed_placement::recovery::aftermath;
 use lakebed_placement::{Command, Horizon, Retention, Tenant, TimelineState};
 use lakebed_proto::v1::pageserver_client::PageserverClient;
@@ -29,6 +30,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Timelines that are asked about at a time.
 const AT_A_TIME: usize = 8;
 
+/// A new leader checks every horizon once, for this many tenants a round.
+const TENANTS_A_ROUND: usize = 128;
 const PAGESERVER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The system's clock, without its steps ahead.
@@ -58,8 +61,7 @@ impl Clock {
 /// Runs while this member manages the cluster.
 pub(super) async fn run(controller: Arc<Controller>) {
     let (clock, mut horizons) = (Clock::new(), Horizons::default());
-    // The state is scanned only when it or the computes have changed, or something has become due.
-    let (mut scanned, mut next) = (None, Instant::now());
+    let mut agenda = Agenda::default();
     loop {
         tokio::time::sleep(INTERVAL).await;
         // The recovered state may lack an undelete, a protection or a longer retention period.
@@ -69,33 +71,23 @@ pub(super) async fn run(controller: Arc<Controller>) {
         let tables = controller.raft.tables();
         expiry::forget(&mut controller.core(), &tables);
         drop(tables);
-        let inputs = Some((
-            controller.raft_status().applied,
-            controller.core().writers.arrivals(),
-        ));
-        if inputs == scanned && Instant::now() < next {
-            continue;
-        }
-        let (began, round) = (
-            Instant::now(),
-            Round {
-                controller: &controller,
-                now_unix_micros: clock.now(),
-                silent: Mutex::default(),
-            },
-        );
-        let excess = crate::work::followers::decide(&controller, |core, state, tables| {
-            core.leftovers
-                .excess(state, tables.owners(), round.now_unix_micros)
-        });
+        let round = Round {
+            controller: &controller,
+            now_unix_micros: clock.now(),
+            silent: Mutex::default(),
+        };
+        let Work {
+            excess,
+            raises,
+            deletions: due,
+        } = round.plan(&mut agenda, &mut horizons, clock.began.elapsed());
         for due in excess {
             // No clock decides these.
             if let Err(error) = deletions::advance(&controller, &due, async { Ok(()) }).await {
                 tracing::debug!(?due, %error, "a purge has to wait");
             }
         }
-        let (due, pause) = controller.decide(|core, state| horizons.due(state, &mut core.writers));
-        let raises: Vec<_> = due
+        let raises: Vec<_> = raises
             .into_iter()
             .map(|(tenant, timeline)| round.raise(tenant, timeline))
             .collect();
@@ -108,12 +100,6 @@ pub(super) async fn run(controller: Arc<Controller>) {
                 Err(error) => tracing::debug!(%error, "could not advance a retention horizon"),
             }
         }
-        let (due, first) = expiry::permitted_with(
-            &controller.raft.state(),
-            controller.raft.tables().ancestry(),
-            round.now_unix_micros,
-            clock.began.elapsed(),
-        );
         for due in due {
             let confirm = async {
                 let found = round.find(due.tenant, None, Retention::default()).await?;
@@ -127,10 +113,15 @@ pub(super) async fn run(controller: Arc<Controller>) {
                 tracing::debug!(?due, %error, "a deletion has to wait");
             }
         }
-        let left = first
-            .map(|at| Duration::from_micros(at.saturating_sub(round.now_unix_micros).max(0).unsigned_abs()));
-        (scanned, next) = (inputs, began + left.unwrap_or(pause).min(pause));
     }
+}
+
+#[derive(Default)]
+struct Work {
+    /// Purges that keep tokens within their allowance.
+    excess: Vec<Due>,
+    raises: Vec<(TenantId, TimelineId)>,
+    deletions: Vec<Due>,
 }
 
 /// One pass over what is due.
@@ -142,6 +133,41 @@ struct Round<'a> {
 }
 
 impl Round<'_> {
+    /// Looks at the tenants that have changed, have a new compute, or have reached a deadline.
+    fn plan(&self, agenda: &mut Agenda, horizons: &mut Horizons, active_for: Duration) -> Work {
+        let (state, tables) = (self.controller.raft.applied(), self.controller.raft.tables());
+        let (core, now, mut work) = (
+            &mut *self.controller.core(),
+            self.now_unix_micros,
+            Work::default(),
+        );
+        horizons.forget(&mut core.writers, &state.index);
+        let arrivals = core.writers.take_arrivals().into_iter();
+        arrivals
+            .filter_map(|id| state.index.tenant_of(id))
+            .for_each(|id| agenda.add(id));
+        let tenants = agenda.take(&state.index, now, TENANTS_A_ROUND);
+        if !tenants.is_empty() {
+            work.excess = core.leftovers.excess(&state, tables.owners(), &tenants, now);
+        }
+        work.excess.iter().for_each(|due| agenda.add_at(due.tenant, now));
+        for tenant @ (&id, found) in tenants.iter().filter_map(|id| state.tenants.get_key_value(id)) {
+            let (raises, pause) = horizons.due_in(found, &core.writers);
+            work.raises
+                .extend(raises.into_iter().map(|timeline| (id, timeline)));
+            let (due, first) =
+                expiry::permitted_in(&state, tables.ancestry(), [tenant].into_iter(), now, active_for);
+            work.deletions.extend(due);
+            // One that is overdue goes to the back of the queue.
+            let times = pause
+                .map(|it| now + it.as_micros() as i64)
+                .into_iter()
+                .chain(first);
+            times.for_each(|at| agenda.add_at(id, at.max(now)));
+        }
+        work
+    }
+
     /// Advances a horizon. Returns the timeline if that is now at the last commit.
     async fn raise(&self, tenant: TenantId, timeline: TimelineId) -> anyhow::Result<Option<TimelineId>> {
         let raft = &self.controller.raft;

@@ -35,9 +35,8 @@ pub(crate) async fn run(controller: Arc<Controller>) {
             continue;
         }
         let (doubts, agents) = decide(&controller, |core, state, tables| {
-            let doubts = tables
-                .limits()
-                .tenants()
+            let doubts = limits::in_use(core, state, tables)
+                .into_iter()
                 .flat_map(|id| limits::doubts(core, state, tables, id, Occasion::Periodic));
             (doubts.collect(), limits::measuring_agents(core, state, tables))
         });

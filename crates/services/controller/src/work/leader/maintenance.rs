@@ -11,6 +11,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow};
 use lakebed_control_client::Named;
 use lakebed_controller_core::writers::QUIET;
+use lakebed_placement::index::Agenda;
 use lakebed_placement::{State, Timeline, TimelineState};
 use lakebed_types::{Lsn, TenantId, Term, TimelineId};
 use tokio::task::JoinSet;
@@ -58,11 +59,17 @@ fn find(state: &State, (tenant, timeline): Name) -> Option<&Timeline> {
 
 pub(super) async fn run(controller: Arc<Controller>) {
     let (mut applied, mut tasks, mut running) = (controller.raft.status(), JoinSet::new(), BTreeSet::new());
+    let mut agenda = Agenda::default();
     loop {
         applied.mark_unchanged();
         let changing: Vec<(Name, bool)> = {
-            let state = controller.raft.state();
-            let all = state.timelines_with_ids();
+            let state = controller.raft.applied();
+            let tenants = agenda.select(state.parts(), |_, it| {
+                it.timelines.values().any(Timeline::is_changing)
+            });
+            let all = tenants
+                .iter()
+                .flat_map(|(tenant, it)| it.timelines.iter().map(|(id, found)| (*tenant, *id, found)));
             let changing =
                 all.filter(|(_, _, found)| found.state == TimelineState::Active && found.is_changing());
             let is_there = |node| !controller.condition(node).is_down();

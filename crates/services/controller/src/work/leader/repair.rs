@@ -4,13 +4,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lakebed_controller_core::repairs::Repairs;
-use lakebed_placement::{Change, Command, Outcome, ShardMove};
+use lakebed_controller_core::balance::shards;
+use lakebed_controller_core::repairs::{Repairs, Watch};
+use lakebed_placement::repair::weighted_repair;
+use lakebed_placement::{Change, Command, Conditions, Outcome, ShardMove};
 use lakebed_proto::health::ROUND;
 use tokio::sync::Notify;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::base::controller::{Controller, PROPOSE_TIMEOUT};
+use crate::base::environment;
 
 /// Planning looks at every shard and timeline, so changes are gathered for this long.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -29,17 +32,17 @@ async fn repair(controller: &Controller, measured: &Notify) {
         controller.observed.subscribe(),
         controller.conditions.subscribe(),
     );
+    let (mut watch, mut news) = (Watch::default(), News::Other);
     loop {
         applied.mark_unchanged();
-        let known = conditions.borrow_and_update().clone();
-        let repairs = Repairs::plan(
-            &controller.shard_loads(),
-            || controller.core(),
-            &controller.raft.state(),
-            observed.borrow_and_update(),
-            &known,
-            controller.config.auto_repair,
-        );
+        observed.mark_unchanged();
+        if conditions.has_changed().unwrap_or(true) {
+            news = News::Other;
+        }
+        let (known, began) = (conditions.borrow_and_update().clone(), Instant::now());
+        let repairs = plan(controller, &mut watch, &known, news);
+        // A round blocks the log.
+        let pause = PAUSE.max(10 * began.elapsed());
         let (is_idle, reasons) = (repairs.is_empty(), repairs.reasons().clone());
         let has_postponed = repairs.has_postponed();
         let has_probe_failed = repairs.needs_store() && !reaches_store(controller).await;
@@ -54,20 +57,61 @@ async fn repair(controller: &Controller, measured: &Notify) {
                 Err(error) => tracing::info!(%error, "a repair was not applied; planning again"),
             }
         }
-        let is_urgent = timeout(PAUSE, controller.repair_news.notified()).await.is_ok();
+        let is_urgent = timeout(pause, controller.repair_news.notified()).await.is_ok();
+        news = News::Other;
         if is_idle && !is_urgent {
             // A spare can appear without a change of any condition.
             let has_findings = controller.core().health.findings().next().is_some();
             tokio::select! {
-                Ok(()) = applied.changed() => {}
-                Ok(()) = observed.changed() => {}
+                Ok(()) = applied.changed() => news = News::Tenants,
+                Ok(()) = observed.changed() => news = News::Tenants,
                 () = tokio::time::sleep(ROUND), if has_findings || has_postponed => {}
-                () = measured.notified() => {}
+                () = measured.notified() => news = News::Loads,
                 () = controller.repair_news.notified() => {}
                 _ = conditions.changed() => {}
             }
+            if has_findings {
+                news = News::Other;
+            }
         }
     }
+}
+
+/// Why a round begins.
+#[derive(Clone, Copy, PartialEq)]
+enum News {
+    Tenants,
+    Loads,
+    Other,
+}
+
+fn plan(controller: &Controller, watch: &mut Watch, conditions: &Conditions, news: News) -> Repairs {
+    let (loads, is_automatic) = (controller.shard_loads(), controller.config.auto_repair);
+    let state = controller.raft.applied();
+    let observed = controller.observed.borrow();
+    let is_due = watch.is_due(state.parts(), &observed, conditions, is_automatic)
+        || news == News::Other
+        || news == News::Loads
+            && !shards::plan(&loads, &state, &observed, conditions)
+                .moves
+                .is_empty();
+    if !is_due {
+        environment::current().audit(&|| {
+            let missed = weighted_repair(&state, &observed, conditions, is_automatic, Some(loads.extra()));
+            (!missed.is_empty()).then(|| format!("no round has planned {missed:?}"))
+        });
+        return Repairs::default();
+    }
+    let repairs = Repairs::plan(
+        &loads,
+        || controller.core(),
+        &state,
+        observed,
+        conditions,
+        is_automatic,
+    );
+    watch.record(&repairs, &state, &controller.observed.borrow(), conditions);
+    repairs
 }
 
 async fn reaches_store(controller: &Controller) -> bool {

@@ -44,8 +44,13 @@ async fn propose(controller: &Controller, change: TakeoverChange) -> Result<Outc
 
 /// Runs while this member manages the cluster.
 pub(super) async fn run(controller: Arc<Controller>) {
+    let mut applied = controller.raft.status();
     loop {
+        applied.mark_unchanged();
         let pending: Vec<_> = controller.raft.tables().takeovers().pending().collect();
+        if pending.is_empty() && applied.changed().await.is_err() {
+            return;
+        }
         futures::stream::iter(pending)
             .for_each_concurrent(AT_ONCE, |pending| limit(&controller, pending))
             .await;

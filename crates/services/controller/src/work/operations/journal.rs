@@ -65,9 +65,11 @@ impl<'a> Journal<'a> {
 
     /// Makes operations of the restores and renames that earlier leaders recorded only in settings.
     pub fn adopt(self) {
-        let (state, tables) = (self.controller.raft.state(), self.controller.raft.tables());
+        let (state, tables) = (self.controller.raft.applied(), self.controller.raft.tables());
+        let has_any = |id, _: &_| compat::unfinished_in(&state, id, self.term).next().is_some();
+        let tenants = crate::lock(&self.controller.unfinished).select(state.parts(), has_any);
         // There is seldom any, and heartbeats wait for the core.
-        if compat::unfinished(&state, self.term).next().is_some()
+        if !tenants.is_empty()
             && compat::adopt(
                 &mut self.controller.core(),
                 &state,
