@@ -54,7 +54,7 @@ async fn measure(state: Replicated, copies: usize) -> Run {
     sleep(Duration::from_micros(state.state().clock_unix_micros as u64)).await;
     let sleepers = aged::sleepers(state.state());
     // The copy fills the memory that decoding has freed, which would hide the leader's.
-    site(|s| s.log.state.0 = state.clone());
+    site(|s| s.install(state.clone()));
     let (before, stored) = (cost::resident_bytes(), Cost::now().stored_bytes);
     lean::form();
     settle().await;

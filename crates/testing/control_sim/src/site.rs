@@ -195,8 +195,7 @@ impl Site {
     /// Commits an entry, and checks every rule that it could break.
     pub fn append(&mut self, mut entry: LogEntry) -> Result<Outcome, Rejection> {
         if self.lean.is_some() {
-            self.group.leader().log.apply(&entry);
-            return self.log.state.0.apply(&entry);
+            return self.append_unchecked(&entry);
         }
         let before = oracle::before(self, &entry);
         let checked = checks::assignment(self, &entry).and(checks::shard_moves(self, &entry));

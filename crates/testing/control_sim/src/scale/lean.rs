@@ -7,7 +7,11 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, join};
 use lakebed_controller::simulation::Proposer;
+use lakebed_placement::entry::LogEntry;
+use lakebed_placement::index::Index;
+use lakebed_placement::replicated::Replicated;
 use lakebed_placement::takeovers::Assignment;
+use lakebed_placement::{Outcome, Rejection};
 use lakebed_proto::metadata::{ASSIGNMENT, FENCING_TOKEN};
 use lakebed_proto::{convert, v1};
 use lakebed_types::{Lsn, NodeId, ShardIdentity, TenantId};
@@ -28,6 +32,8 @@ const STORE_TIME: Duration = Duration::from_millis(20);
 
 #[derive(Default)]
 pub struct Lean {
+    /// Of the log's state, which applies entries as a follower does.
+    index: Index,
     /// The generation of each pageserver's shards.
     shards: BTreeMap<NodeId, BTreeMap<(TenantId, ShardIdentity), u64>>,
     /// Each pageserver's responses to `ListShards` and `ListShardLoads`, until its shards change.
@@ -42,6 +48,19 @@ pub struct Lean {
 impl Site {
     pub(super) fn lean(&mut self) -> &mut Lean {
         self.lean.as_mut().expect("lean models")
+    }
+
+    pub(super) fn install(&mut self, state: Replicated) {
+        self.lean().index.replace(state.state());
+        self.log.state.0 = state;
+    }
+
+    pub fn append_unchecked(&mut self, entry: &LogEntry) -> Result<Outcome, Rejection> {
+        self.group.leader().log.apply(entry);
+        let (mut state, mut tables) = std::mem::take(&mut self.log.state.0).into_parts();
+        let outcome = tables.apply_indexed(&mut state, &mut self.lean().index, entry);
+        self.log.state.0 = Replicated::new(state, tables);
+        outcome
     }
 }
 
