@@ -160,6 +160,7 @@ async fn reads() -> Rows {
 
 async fn change_leader([woken, unused]: [String; 2]) -> Rows {
     // The model's election copies the state, which a real follower already has.
+    cost::label("setup");
     site(|s| s.elect(Duration::ZERO));
     cost::label("election");
     let began = Cost::now();
