@@ -6,7 +6,7 @@ use anyhow::{Context, ensure};
 use lakebed_blobstore::{BlobError, BlobStore, PartialUpload};
 use lakebed_placement::replicated::Replicated;
 use lakebed_placement::{State, StateVersion};
-use lakebed_storage_format::control;
+use lakebed_storage_format::control::{self, Chain, ChainError};
 
 /// How often a leader shows that it is running.
 pub const PULSE: Duration = Duration::from_secs(10);
@@ -59,22 +59,33 @@ pub async fn read(store: &BlobStore, version: &StateVersion) -> anyhow::Result<S
     Ok(read_whole(store, version).await?.into_parts().0)
 }
 
-/// Reads and checks a backup with its tables.
+/// Reads and checks a backup with its tables, be it one object or a base and differences.
 ///
 /// # Errors
-/// As for [`read`].
+/// As for [`read`]. A lost base or difference is a [`ChainError`], and no earlier backup may take its place.
 pub async fn read_whole(store: &BlobStore, version: &StateVersion) -> anyhow::Result<Replicated> {
-    let path = path(version);
-    let object = store.get(&path).await?;
-    let decode = || {
-        let whole = Replicated::decode(control::open(&object)?)?;
-        ensure!(
-            whole.state().version() == Some(version),
-            "it holds another state than its name says"
-        );
-        Ok(whole)
-    };
-    decode().with_context(|| format!("cannot use the backup {path}"))
+    let context = || format!("cannot use the backup {}", path(version));
+    let mut chain = Chain::new(version.revision);
+    while let Some(revision) = chain.wanted() {
+        let object = match store
+            .get(&control::path(&version.cluster, version.epoch, revision))
+            .await
+        {
+            Err(BlobError::NotFound(_)) if revision != version.revision => Default::default(),
+            object => object?,
+        };
+        match chain.push(&object) {
+            Err(ChainError::Object(error)) => Err(error).with_context(context)?,
+            pushed => pushed.with_context(context)?,
+        }
+    }
+    let whole = Replicated::replay(chain.records()).with_context(context)?;
+    ensure!(
+        whole.state().version() == Some(version),
+        "{}: it holds another state than its name says",
+        context()
+    );
+    Ok(whole)
 }
 
 /// Stores an encoded state. A backup is never replaced.

@@ -17,7 +17,7 @@ use lakebed_placement::recovery::{aftermath, relocation};
 use lakebed_placement::{State, StateVersion};
 use lakebed_storage_format::control;
 use lakebed_storage_format::recovery::{self, CANCELLED, Record, RecordError, Scope};
-use lakebed_types::Epoch;
+use lakebed_types::{Epoch, TenantId};
 
 use crate::backups;
 
@@ -184,9 +184,36 @@ impl Incumbent {
 ///
 /// A late deletion does no harm: no recovery returns to an epoch that a record has superseded.
 pub async fn delete_set_aside(store: &BlobStore, state: &State) -> anyhow::Result<()> {
-    let version = state.version().context("the state has no version")?;
+    delete_unused(store, &InUse::of(state).context("the state has no version")?).await
+}
+
+/// The little that [`delete_unused`] needs of a state.
+#[derive(Debug)]
+pub struct InUse {
+    version: StateVersion,
+    left_out: BTreeSet<TenantId>,
+    /// Where each tenant's layers are.
+    tenants: BTreeMap<TenantId, Epoch>,
+}
+
+impl InUse {
+    /// None if the state has no version.
+    pub fn of(state: &State) -> Option<InUse> {
+        let tenants = state.tenants.iter();
+        Some(InUse {
+            version: state.version()?.clone(),
+            left_out: aftermath::left_out(state).map(|(tenant, _)| tenant).collect(),
+            tenants: tenants
+                .map(|(id, it)| (*id, relocation::layer_epoch(it)))
+                .collect(),
+        })
+    }
+}
+
+/// As [`delete_set_aside`], without a copy of the state.
+pub async fn delete_unused(store: &BlobStore, used: &InUse) -> anyhow::Result<()> {
+    let (version, left_out) = (&used.version, &used.left_out);
     let attempts = ControlListing::read(store).await?.attempts(&version.cluster);
-    let left_out: BTreeSet<_> = aftermath::left_out(state).map(|(tenant, _)| tenant).collect();
     let mut earlier = vec![Epoch::ORIGINAL];
     for (epoch, is_decided) in attempts {
         let outcome = match record(store, &version.cluster, epoch).await {
@@ -202,7 +229,7 @@ pub async fn delete_set_aside(store: &BlobStore, state: &State) -> anyhow::Resul
         };
         match outcome {
             None if is_decided => {
-                for tenant in state.tenants.keys() {
+                for tenant in used.tenants.keys() {
                     store
                         .in_epoch(epoch)
                         .delete_below(&format!("tenants/{tenant}"))
@@ -213,7 +240,7 @@ pub async fn delete_set_aside(store: &BlobStore, state: &State) -> anyhow::Resul
             Some(record) if record.scope == Scope::Cluster && epoch.get() > version.epoch => break,
             Some(record) => {
                 for tenant in record.moved.keys() {
-                    let in_use = state.tenants.get(tenant).map(relocation::layer_epoch);
+                    let in_use = used.tenants.get(tenant).copied();
                     if left_out.contains(tenant) || in_use.is_some_and(|in_use| in_use < epoch) {
                         continue;
                     }
@@ -224,8 +251,8 @@ pub async fn delete_set_aside(store: &BlobStore, state: &State) -> anyhow::Resul
                     }
                 }
                 // The hold of an addition that is still under way must stay.
-                let added = State::decode(record.state.as_bytes())?.tenants;
-                if epoch.get() <= version.epoch || !added.keys().any(|tenant| left_out.contains(tenant)) {
+                let added = || State::decode(record.state.as_bytes()).map(|state| state.tenants);
+                if epoch.get() <= version.epoch || !added()?.keys().any(|tenant| left_out.contains(tenant)) {
                     store
                         .delete(&recovery::hold_path(&version.cluster, epoch))
                         .await?;

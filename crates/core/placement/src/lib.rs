@@ -70,6 +70,7 @@ pub mod recovery;
 mod rejection;
 pub mod renewals;
 pub mod repair;
+mod replay;
 pub mod replicated;
 pub mod restart;
 pub mod retention;

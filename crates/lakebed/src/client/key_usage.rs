@@ -8,7 +8,7 @@ use lakebed_control_client::backups;
 use lakebed_keys::KeyUri;
 use lakebed_keys::usage::{KeyUsage, KeyUse, Need};
 use lakebed_proto::v1::{self, Liveness};
-use lakebed_storage_format::control::BackupError;
+use lakebed_storage_format::control::{BackupError, ChainError};
 use lakebed_types::{NodeId, TenantId};
 
 use super::encryption::all_tenants;
@@ -88,6 +88,7 @@ async fn add_backups(usage: &mut KeyUsage, address: &str) -> anyhow::Result<()> 
             // Only an epoch's last backup can be needed, and the leader deletes the others at any time.
             match backups::read_whole(&store, version).await {
                 Err(error) if age > 0 && matches!(error.downcast_ref(), Some(BlobError::NotFound(_))) => {}
+                Err(error) if age > 0 && error.is::<ChainError>() => {}
                 Err(error) if age > 0 && error.downcast_ref() == Some(&BackupError::Corrupt) => {
                     eprintln!("warning: {error:#}");
                 }

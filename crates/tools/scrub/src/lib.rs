@@ -120,7 +120,7 @@ pub async fn scrub_with_progress(
 ) -> Result<Report, ScrubError> {
     let mut report = Report::default();
     let control = store.list_objects(control::DIRECTORY).await?;
-    let owners = Owners::read(store, &control).await?;
+    let owners = Owners::read(store, &control, &mut report.findings).await?;
     let control = control.into_iter().map(|object| object.path).collect();
     let recoveries = epochs::Recoveries::read(store, control, &mut report.findings).await?;
     let clock = match options.delete_orphans {

@@ -54,10 +54,8 @@ pub async fn delete_unknown(
     let newest = backups.iter().rfind(|(cluster, ..)| *cluster == current.cluster);
     let newest =
         newest.filter(|(_, epoch, revision)| *epoch == current.epoch && *revision >= current.revision);
-    let &(cluster, epoch, revision) = newest.ok_or(UnknownError::NoBackup)?;
-    let state = read_state(store, &control::path(cluster, epoch, revision))
-        .await?
-        .ok_or(UnknownError::NoBackup)?;
+    let newest @ (cluster, ..) = *newest.ok_or(UnknownError::NoBackup)?;
+    let state = read_state(store, newest).await?.or(Err(UnknownError::NoBackup))?;
     let clock = orphans::clock(store).await?;
     if aftermath::held_until(&state, clock.saturating_mul(1_000_000)).is_some() {
         return Err(UnknownError::Held);

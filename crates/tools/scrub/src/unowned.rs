@@ -5,8 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use lakebed_blobstore::{BlobError, BlobStore, Listed, paths};
 use lakebed_placement::State;
 use lakebed_placement::recovery::aftermath;
-use lakebed_storage_format::{control, recovery, wal_objects};
+use lakebed_placement::replicated::Replicated;
+use lakebed_storage_format::control::{self, Chain, ChainError};
+use lakebed_storage_format::{recovery, wal_objects};
 use lakebed_types::{TenantId, TimelineId};
+
+use crate::report::{Finding, Kind};
 
 /// Older backups that are searched for purged timelines, in each cluster.
 const OLDER_BACKUPS: usize = 8;
@@ -27,7 +31,11 @@ pub(crate) struct Owners {
 
 impl Owners {
     /// `listed` is the controllers' directory, in path order.
-    pub(crate) async fn read(store: &BlobStore, listed: &[Listed]) -> Result<Owners, BlobError> {
+    pub(crate) async fn read(
+        store: &BlobStore,
+        listed: &[Listed],
+        findings: &mut Vec<Finding>,
+    ) -> Result<Owners, BlobError> {
         let backups: Vec<_> = listed
             .iter()
             .filter_map(|it| control::parse_path(&it.path))
@@ -42,8 +50,16 @@ impl Owners {
                 continue;
             };
             let path = control::path(cluster, epoch, revision);
-            let Some(newest) = read_state(store, &path).await? else {
-                return Ok(Owners::default());
+            let newest = match read_state(store, (cluster, epoch, revision)).await? {
+                Ok(newest) => newest,
+                Err(finding) => {
+                    // A leader deletes parts of a backup once it has stored a later one.
+                    let now = store.list(control::DIRECTORY).await?;
+                    let mut now = now.iter().filter_map(|path| control::parse_path(path));
+                    let is_newest = !now.any(|it| it.0 == cluster && it > (cluster, epoch, revision));
+                    findings.extend(finding.filter(|_| is_newest));
+                    return Ok(Owners::default());
+                }
             };
             owners.live.extend(timelines(&newest));
             let directories = owners.directories.get_or_insert_default();
@@ -71,7 +87,7 @@ impl Owners {
                 .filter(|older| older.1 == epoch)
                 .take(OLDER_BACKUPS)
             {
-                let state = read_state(store, &control::path(cluster, epoch, *revision)).await?;
+                let state = read_state(store, (cluster, epoch, *revision)).await?;
                 owners.purged.extend(state.iter().flat_map(timelines));
             }
         }
@@ -97,15 +113,28 @@ impl Owners {
     }
 }
 
-/// `None` if the backup was deleted since the listing, is corrupt, or has a newer format.
-pub(crate) async fn read_state(store: &BlobStore, path: &str) -> Result<Option<State>, BlobError> {
-    match store.get(path).await {
-        Ok(object) => Ok(control::open(&object)
-            .ok()
-            .and_then(|state| State::decode(state).ok())),
-        Err(BlobError::NotFound(_)) => Ok(None),
-        Err(error) => Err(error),
+/// The inner error: the backup was deleted since the listing, is corrupt, or has a newer format. It has a finding if a base or a
+/// difference is lost.
+pub(crate) async fn read_state(
+    store: &BlobStore,
+    (cluster, epoch, revision): (&str, u64, u64),
+) -> Result<Result<State, Option<Finding>>, BlobError> {
+    let mut chain = Chain::new(revision);
+    while let Some(wanted) = chain.wanted() {
+        let path = control::path(cluster, epoch, wanted);
+        let (object, kind) = match store.get(&path).await {
+            Err(BlobError::NotFound(_)) => (Default::default(), Kind::Missing),
+            object => (object?, Kind::Damaged),
+        };
+        if let Err(error) = chain.push(&object) {
+            let what = "the controllers' newest backup needs it, so no recovery is possible".to_owned();
+            let is_broken = matches!(error, ChainError::Broken(_));
+            return Ok(Err(is_broken.then_some(Finding { kind, path, what })));
+        }
     }
+    let state = Replicated::replay(chain.records()).map(|whole| whole.into_parts().0);
+    let is_named = |state: &State| state.version().is_none_or(|it| it.revision == revision);
+    Ok(state.ok().filter(is_named).ok_or(None))
 }
 
 fn timelines(state: &State) -> impl Iterator<Item = TimelineId> {

@@ -128,6 +128,57 @@ async fn wal_that_was_deleted_while_its_tenant_was_left_out_needs_consent() {
 }
 
 #[tokio::test]
+async fn a_lost_or_torn_difference_stops_a_recovery_and_is_found_by_a_scrub() {
+    use lakebed_storage_format::control::seal_part;
+
+    let World { store, sites, .. } = world().await;
+    let mut whole = Replicated::from(sites[0].state.clone());
+    let (mut records, mut predecessor, mut parts) = (vec![whole.encode().unwrap()], None, Vec::new());
+    for _ in 0..3 {
+        let entry = LogEntry::Command(Box::new(lakebed_placement::Stamped {
+            at_unix_micros: 1,
+            command: lakebed_placement::Change::SkipGenerations.into(),
+        }));
+        whole.apply(&entry).unwrap();
+        records.push(entry.encode().unwrap());
+        let (object, checksum) = seal_part(predecessor, &std::mem::take(&mut records));
+        let version = whole.state().version().unwrap();
+        predecessor = Some((version.revision, checksum));
+        store
+            .put(&backups::path(version), object.clone().into())
+            .await
+            .unwrap();
+        parts.push((backups::path(version), object));
+    }
+    let options = lakebed_scrub::Options {
+        tenant: None,
+        deep: false,
+        delete_orphans: false,
+        grace: Default::default(),
+    };
+    let finds = async |path: &str| {
+        let report = lakebed_scrub::scrub(&store, &options).await.unwrap();
+        report.findings.iter().any(|finding| finding.path == path)
+    };
+    for (at, (path, object)) in parts.iter().enumerate() {
+        for length in [0, object.len() - 1] {
+            store.put(path, object[..length].to_vec().into()).await.unwrap();
+            assert!(Backup::find(&store, "the store", None).await.is_err(), "{path}");
+            assert!(finds(path).await || (at, length) == (2, 0));
+        }
+        if at < 2 {
+            store.delete(path).await.unwrap();
+            assert!(Backup::find(&store, "the store", None).await.is_err() && finds(path).await);
+        }
+        store.put(path, object.clone().into()).await.unwrap();
+        assert!(!finds(path).await);
+    }
+    let backup = Backup::find(&store, "the store", None).await.unwrap();
+    assert_eq!(backup.state, *whole.state());
+    recover_without(&store, &[]).await.unwrap();
+}
+
+#[tokio::test]
 async fn tables_pass_through_a_recovery_even_if_their_tenant_is_left_out() {
     for without in [&[][..], &[TENANT]] {
         let World { store, sites, .. } = world().await;

@@ -36,7 +36,7 @@ pub struct ControllerConfig {
     /// Raft tick interval, up to 10 seconds. The election timeout is ten ticks.
     #[serde(default = "default_raft_tick_ms")]
     pub raft_tick_ms: u64,
-    /// Number of applied log entries between snapshots, up to 1000000.
+    /// Number of applied log entries between snapshots, up to 1000000. A state above 256 KiB also waits until its log has an eighth of its size.
     #[serde(default = "default_snapshot_every_entries")]
     pub snapshot_every_entries: u64,
     /// Time that a request waits for its result, such as a new branch becoming active; up to one hour.

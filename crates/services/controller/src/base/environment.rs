@@ -22,6 +22,10 @@ pub trait Environment: Sync {
     fn random(&self) -> io::Result<[u8; 16]>;
     /// The object store at an address.
     fn open_store(&self, address: &str) -> Result<BlobStore, BlobError>;
+    /// The same, for objects that take minutes.
+    fn open_patient_store(&self, address: &str) -> Result<BlobStore, BlobError> {
+        self.open_store(address)
+    }
     /// Wins a term of a timeline's safekeepers. With a `floor`, it stands only for the term after that.
     fn elect(
         &self,
@@ -95,6 +99,15 @@ impl Environment for Host {
 
     fn open_store(&self, address: &str) -> Result<BlobStore, BlobError> {
         BlobStore::open(address)
+    }
+
+    fn open_patient_store(&self, address: &str) -> Result<BlobStore, BlobError> {
+        let limits = lakebed_blobstore::Limits {
+            attempt: std::time::Duration::from_secs(120),
+            deadline: std::time::Duration::from_secs(300),
+            ..Default::default()
+        };
+        BlobStore::open_with(address, limits)
     }
 
     fn elect(

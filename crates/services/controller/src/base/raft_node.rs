@@ -7,6 +7,7 @@
 //! * [`driver`]: the thread that owns raft. Nothing is sent or applied before it is durable.
 //! * [`storage`], [`log_file`], [`snapshot_file`]: what survives a crash, and the checks when it is read.
 //! * `machine`: the applied state and tables.
+//! * `journal`: the same in stored form, and the limit on its size.
 //! * [`stamps`]: the clock that commands carry.
 //!
 //! Members exchange [`Message`]s through [`Outgoing`] and [`RaftNode::step`]; [`messages`] converts them for the network.
@@ -15,6 +16,7 @@
 
 pub mod disk;
 mod driver;
+pub(crate) mod journal;
 pub mod log_file;
 mod machine;
 mod membership;
@@ -32,16 +34,19 @@ use std::sync::{Arc, RwLockReadGuard, Weak};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use bytes::Bytes;
 use lakebed_placement::entry::LogEntry;
 use lakebed_placement::records::RecordChange;
 use lakebed_placement::replicated::Tables;
-use lakebed_placement::{Change, Command, Outcome, Rejection, Stamped, State};
+use lakebed_placement::{Change, Command, Outcome, Rejection, Stamped, State, StateVersion};
 use raft::eraftpb::Message;
 use tokio::sync::{oneshot, watch};
 
-use crate::base::environment::unix_micros;
+use crate::base::environment::{blocking, unix_micros};
+use crate::lock;
 use disk::DiskError;
 use driver::{Driver, Input};
+use journal::{Journal, MAX_STATE_BYTES};
 pub(crate) use machine::Applied;
 use machine::StateMachine;
 pub use membership::MemberChange;
@@ -59,8 +64,12 @@ const MAX_COMMAND_BYTES: usize = 256 << 10;
 /// The largest command about a lake job, which may carry a policy with every character escaped.
 const MAX_LAKE_COMMAND_BYTES: usize = 1 << 20;
 
-/// The largest command that carries a recovered state.
-const MAX_RECOVERY_BYTES: usize = 48 << 20;
+/// The largest command that carries a recovered state, which is escaped there.
+const MAX_RECOVERY_BYTES: usize = 2 * MAX_STATE_BYTES;
+
+const STATE_IS_FULL: Rejection = Rejection::Invalid(
+    "the controllers' state has reached 1.5 GiB, and a larger one could not be recovered; purge branches or tenants",
+);
 
 /// How a member takes part.
 #[derive(Clone, Debug)]
@@ -73,7 +82,7 @@ pub struct RaftConfig {
     pub directory: PathBuf,
     /// raft's unit of time.
     pub tick: Duration,
-    /// Applied entries after which the log is replaced by a snapshot.
+    /// Applied entries after which the log is replaced by a snapshot. A large state also waits for a log of an eighth of its size.
     pub snapshot_every_entries: u64,
 }
 
@@ -286,6 +295,9 @@ impl RaftNode {
     ) -> Result<Outcome, ProposeError> {
         let known = self.state().clock_unix_micros;
         let entry = entry(self.stamps.next(known, unix_micros()));
+        if self.journal(|state, journal| journal.exceeds(MAX_STATE_BYTES, state, &entry)) {
+            return Err(STATE_IS_FULL.into());
+        }
         let data = entry
             .encode()
             .map_err(|error| ProposeError::Unstorable(error.to_string()))?;
@@ -426,6 +438,18 @@ impl RaftNode {
     /// driver copies tables that are still shared when it applies an entry.
     pub(crate) fn tables(&self) -> Arc<Tables> {
         self.machine.tables()
+    }
+
+    /// Looks briefly at the state and its stored form.
+    pub(crate) fn journal<T>(&self, look: impl FnOnce(&State, &Journal) -> T) -> T {
+        look(&self.state(), &lock(&self.machine.journal))
+    }
+
+    /// Encodes the state, from which the journal then starts. No entry is applied meanwhile.
+    pub(crate) async fn encode(&self) -> anyhow::Result<(Option<StateVersion>, Bytes)> {
+        let machine = self.machine.clone();
+        let encoded = blocking(move || machine.encode()).await;
+        Ok(encoded.ok_or_else(|| anyhow::anyhow!("encoding the state has panicked"))??)
     }
 
     /// Follows where the member stands; changes whenever something was applied.

@@ -27,7 +27,8 @@ const QUEUE: usize = 256;
 /// Messages in one batch. Each has up to 1 MiB of entries, or one larger entry, or a snapshot.
 const BATCH: usize = 16;
 
-const MAX_BATCH_BYTES: usize = 256 << 20;
+/// Room for the largest snapshot or recovered state.
+const MAX_BATCH_BYTES: usize = u32::MAX as usize;
 
 const CHUNK_BYTES: usize = 512 << 10;
 
@@ -156,7 +157,7 @@ impl v1::raft_server::Raft for RaftService {
         let (controller, mut chunks, mut encoded) = (&self.0, request.into_inner(), BytesMut::new());
         while let Some(chunk) = chunks.message().await? {
             if encoded.len() + chunk.data.len() > MAX_BATCH_BYTES {
-                return Err(Status::resource_exhausted("a Raft batch has at most 256 MiB"));
+                return Err(Status::resource_exhausted("a Raft batch has at most 4 GiB"));
             }
             encoded.extend_from_slice(&chunk.data);
         }

@@ -20,7 +20,7 @@ use crate::base::{Result, wire};
 use crate::work::Log;
 
 /// Time to replicate a recovered state.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(600);
 
 async fn change_members(controller: &Controller, change: MemberChange) -> Result<()> {
     controller
@@ -169,7 +169,7 @@ pub async fn recover(controller: &Controller, request: v1::RecoverRequest) -> Re
     // The caller's address may lead to a copy of the store that this controller would write to.
     let address = controller.backup.borrow().store.clone().unwrap_or(request.store);
     let read = async {
-        let store = crate::base::environment::current().open_store(&address)?;
+        let store = crate::base::environment::current().open_patient_store(&address)?;
         match recoveries::record(&store, &version.cluster, Epoch::new(version.epoch)).await? {
             Some(record) => Ok((record.scope, Replicated::decode(record.state.as_bytes())?)),
             // The command of an earlier release stores only a backup.

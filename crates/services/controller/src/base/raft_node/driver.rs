@@ -17,6 +17,7 @@ use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use raft::{Config, RawNode, SnapshotStatus, StateRole, Storage};
 use tokio::sync::oneshot;
 
+use super::journal::{log_allowance, needs_snapshot};
 use super::machine::StateMachine;
 use super::storage::{DurableLog, first_snapshot};
 use super::{
@@ -77,7 +78,7 @@ pub(super) struct Driver {
     snapshot_every_entries: u64,
     /// Whether an empty member may listen to a leader.
     admitted: bool,
-    /// The last snapshot lacks a new member, which must find itself there, or the files hold a secret that the state has dropped.
+    /// The last snapshot lacks a new member, which must find itself there, or an entry [asks for one](needs_snapshot).
     needs_snapshot: bool,
     applied: u64,
     /// Tells this process's proposals and reads from those of former ones.
@@ -102,7 +103,7 @@ impl Driver {
             index: applied,
             source,
         })?;
-        machine.install(restored);
+        machine.install(restored, Some(snapshot.data.clone()));
         let conf = snapshot.get_metadata().get_conf_state();
         if conf.voters.len() == 1 && conf.voters != [config.node_id] && conf.learners.is_empty() {
             let reason = format!(
@@ -376,6 +377,10 @@ impl Driver {
     }
 
     fn handle_ready(&mut self) -> Result<(), RaftError> {
+        if self.raw.raft.state != StateRole::Leader {
+            // A deposed leader must not back up its successor's entries.
+            self.publish.update(|status| status.in_charge = false);
+        }
         let mut ready = self.raw.ready();
         ready.take_messages().into_iter().for_each(&self.outgoing);
         if !ready.snapshot().is_empty() {
@@ -416,8 +421,9 @@ impl Driver {
         let index = snapshot.get_metadata().index;
         let state =
             Replicated::decode(&snapshot.data).map_err(|source| RaftError::Decode { index, source })?;
+        let encoded = snapshot.data.clone();
         self.raw.mut_store().install(snapshot)?;
-        self.machine.install(state);
+        self.machine.install(state, Some(encoded));
         self.applied = index;
         Ok(())
     }
@@ -448,10 +454,10 @@ impl Driver {
                     // A new leader's first entry, or a flush.
                     true => Ok(Outcome::Unchanged),
                     false => {
-                        let entry = LogEntry::decode(&entry.data)
+                        let decoded = LogEntry::decode(&entry.data)
                             .map_err(|source| RaftError::Decode { index, source })?;
-                        self.needs_snapshot |= entry.removes_secret();
-                        self.machine.apply(&entry)
+                        self.needs_snapshot |= needs_snapshot(&decoded);
+                        self.machine.apply(&decoded, entry.data.clone())
                     }
                 };
                 if let Err(rejection) = &result {
@@ -476,15 +482,15 @@ impl Driver {
     }
 
     fn snapshot_when_due(&mut self) -> Result<(), RaftError> {
-        let first = self.raw.store().first_index()?;
-        if !std::mem::take(&mut self.needs_snapshot) && self.applied + 1 < first + self.snapshot_every_entries
-        {
+        let (store, bytes) = (self.raw.store(), self.raw.store().log_bytes());
+        let is_due = self.applied + 1 >= store.first_index()? + self.snapshot_every_entries
+            && bytes >= log_allowance(store.last_snapshot().data.len()) as u64;
+        if !std::mem::take(&mut self.needs_snapshot) && !is_due {
             return Ok(());
         }
-        let data = self.machine.encode()?;
         let conf = self.raw.raft.prs().conf().to_conf_state();
-        let snapshot = self.raw.store().make_snapshot(self.applied, conf, data)?;
-        let bytes = self.raw.store().log_bytes();
+        let mut snapshot = store.make_snapshot(self.applied, conf, Vec::new())?;
+        (_, snapshot.data) = self.machine.encode()?;
         self.raw.mut_store().install(snapshot)?;
         tracing::info!(
             index = self.applied,

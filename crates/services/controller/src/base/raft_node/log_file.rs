@@ -35,8 +35,8 @@ const HEADER_BYTES: usize = 16;
 
 const FRAME_HEADER_BYTES: usize = 8;
 
-/// The largest payload of a frame. Proposals are bounded far below.
-pub const MAX_FRAME_BYTES: usize = 64 << 20;
+/// The largest payload of a frame. Only a recovered state comes near it.
+pub const MAX_FRAME_BYTES: usize = u32::MAX as usize;
 
 /// What a log file holds.
 #[derive(Debug, Default, PartialEq)]
@@ -223,7 +223,10 @@ fn frame_at(content: &[u8], at: usize) -> Option<&[u8]> {
     if !(28..=MAX_FRAME_BYTES).contains(&bytes) {
         return None;
     }
-    let payload = rest.get(..bytes)?;
+    // Any four bytes of JSON are a possible length. Without a look at the term, the search in a large torn frame would never end.
+    let payload = rest
+        .get(..bytes)
+        .filter(|payload| bytes <= 64 << 20 || payload[7] == 0)?;
     let computed = crc32c::crc32c_append(crc32c::crc32c(length), payload);
     (computed == u32::from_le_bytes(*crc)).then_some(payload)
 }

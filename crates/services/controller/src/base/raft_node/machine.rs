@@ -4,12 +4,14 @@
 
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 
+use bytes::Bytes;
 use lakebed_placement::entry::LogEntry;
 use lakebed_placement::index::Index;
 use lakebed_placement::replicated::{Replicated, Tables};
-use lakebed_placement::{Outcome, Rejection, State, Tenant};
+use lakebed_placement::{Outcome, Rejection, State, StateVersion, Tenant};
 use lakebed_types::TenantId;
 
+use super::journal::Journal;
 use crate::lock;
 
 #[derive(Default)]
@@ -19,6 +21,8 @@ pub(super) struct StateMachine {
     pub index: Arc<RwLock<Index>>,
     /// No guard of this lock leaves the module, so callers have no lock order to keep.
     tables: Mutex<Arc<Tables>>,
+    /// It matches the state for a caller that holds that.
+    pub journal: Mutex<Journal>,
 }
 
 /// The state with its index. To be held briefly: the driver waits for it.
@@ -63,16 +67,18 @@ impl StateMachine {
         lock(&self.tables).clone()
     }
 
-    pub fn apply(&self, entry: &LogEntry) -> Result<Outcome, Rejection> {
+    pub fn apply(&self, entry: &LogEntry, encoded: Bytes) -> Result<Outcome, Rejection> {
         let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
+        lock(&self.journal).push(&state, entry, encoded);
         let mut index = self.index.write().unwrap_or_else(PoisonError::into_inner);
         Arc::make_mut(&mut lock(&self.tables)).apply_indexed(&mut state, &mut index, entry)
     }
 
-    pub fn install(&self, snapshot: Replicated) {
+    pub fn install(&self, snapshot: Replicated, encoded: Option<Bytes>) {
         let (new, tables) = snapshot.into_parts();
         let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
         *state = new;
+        lock(&self.journal).restart(&state, encoded);
         self.index
             .write()
             .unwrap_or_else(PoisonError::into_inner)
@@ -80,8 +86,11 @@ impl StateMachine {
         *lock(&self.tables) = Arc::new(tables);
     }
 
-    pub fn encode(&self) -> Result<Vec<u8>, serde_json::Error> {
+    /// Encodes the state, and restarts the journal from that.
+    pub fn encode(&self) -> Result<(Option<StateVersion>, Bytes), serde_json::Error> {
         let state = self.state();
-        self.tables().encode(&state)
+        let encoded = Bytes::from(self.tables().encode(&state)?);
+        lock(&self.journal).restart(&state, Some(encoded.clone()));
+        Ok((state.version().cloned(), encoded))
     }
 }

@@ -7,7 +7,9 @@ use lakebed_placement::entry::LogEntry;
 use lakebed_placement::replicated::Replicated;
 use tokio::sync::{mpsc, oneshot};
 
+use super::journal::log_allowance;
 use super::{Input, Inputs, ProposeError, Published, RaftNode, RaftStatus, Stamps, StateMachine};
+use crate::lock;
 
 /// What a controller asks of its log.
 pub enum LogRequest {
@@ -55,13 +57,22 @@ impl ModelledLog {
 
     /// Applies a committed entry.
     pub fn apply(&self, entry: &LogEntry) {
-        let _ = self.machine.apply(entry);
+        let _ = self
+            .machine
+            .apply(entry, entry.encode().unwrap_or_default().into());
+        // Where the driver would write a snapshot by default, the next backup takes one.
+        let (state, mut journal) = (self.machine.state(), lock(&self.machine.journal));
+        let allowance = log_allowance(journal.snapshot.as_ref().map_or(0, |it| it.len()));
+        if journal.entries.len() >= 10_000 && journal.bytes >= allowance {
+            journal.restart(&state, None);
+        }
+        drop((state, journal));
         self.publish(|status| status.applied += 1);
     }
 
     /// Replaces the state.
     pub fn install(&self, snapshot: Replicated) {
-        self.machine.install(snapshot);
+        self.machine.install(snapshot, None);
         self.publish(|status| status.applied += 1);
     }
 

@@ -1,10 +1,11 @@
 //! Stores the state in object storage whenever it changes, and notices when the store has a newer one. The leader also
 //! leaves a pulse there, which keeps a recovery from taking over a cluster that is running.
 
+mod chain;
+
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Context;
 use lakebed_blobstore::{BlobError, BlobStore};
 use lakebed_control_client::backups;
 use lakebed_control_client::recoveries::{ControlListing, Incumbent};
@@ -14,10 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::base::controller::Controller;
 use crate::base::controller::work::BackupStatus;
-use crate::base::environment::blocking;
-
-/// Backups of a cluster that are kept; up to twice as many exist.
-const KEPT: usize = 8;
+use chain::Chain;
 
 /// A leader waits this long for its first check. The cluster must be manageable while the store is unavailable.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -105,6 +103,7 @@ struct Opened {
     address: String,
     store: BlobStore,
     incumbent: Incumbent,
+    chain: Chain,
 }
 
 /// Runs while this member leads.
@@ -163,6 +162,7 @@ async fn attempt_backup(
                 address: address.to_owned(),
                 store: controller.open_store(address)?,
                 incumbent: Incumbent::default(),
+                chain: Chain::default(),
             },
         };
         let opened = opened.insert(current);
@@ -259,30 +259,18 @@ async fn synchronize(controller: &Controller, opened: &mut Opened) -> anyhow::Re
             .await
             .map_err(|status| anyhow::anyhow!("{}", status.message()))?;
     }
-    let (began, mut pause) = (Instant::now(), Duration::ZERO);
-    let (version, snapshot, deletes, exposed_until) = {
+    // A change after this look causes another attempt.
+    let (deletes, exposed_until) = {
         let state = controller.raft.state();
-        let version = state.version().cloned().context("the state has no version")?;
-        let snapshot =
-            (!versions.contains(&version)).then(|| (controller.raft.tables(), State::clone(&state)));
         (
-            version,
-            snapshot,
             has_deletions(&state) || !controller.raft.tables().ancestry().untrimmed(&state).is_empty(),
             state.mask_keys_exposed_until(),
         )
     };
-    if let Some((tables, state)) = snapshot {
-        // Copying blocks the log, so a large state is stored less often.
-        pause = 4 * began.elapsed();
-        let encoded = blocking(move || tables.encode(&state)).await;
-        let encoded = encoded.context("encoding the state has panicked")??;
-        match backups::write(store, &version, &encoded).await {
-            // The previous leader's last backup.
-            Ok(()) | Err(BlobError::Exists(_)) => {}
-            Err(error) => return Err(error.into()),
-        }
-    }
+    let (version, pause) = opened
+        .chain
+        .extend(controller, (address, store), &versions)
+        .await?;
     controller
         .backup
         .send_modify(|backup| backup.stored = Some(version.clone()));
@@ -304,18 +292,15 @@ async fn synchronize(controller: &Controller, opened: &mut Opened) -> anyhow::Re
         .filter(is_own)
         .filter(|known| Some(known.epoch) == epoch)
         .collect();
-    let surplus = if own.len() >= 2 * KEPT {
-        own.len() - KEPT
-    } else {
-        0
-    };
+    let surplus = opened.chain.surplus(&version, own.len());
     let exposing = own
         .partition_point(|known| is_current && **known < version && Some(*known) <= exposed_until.as_ref());
     if exposing > surplus {
         // It may be the only one to remain, so a recovery could not fall back on an earlier one.
         backups::read(store, &version).await?;
     }
-    let obsolete = &own[..surplus.max(exposing)];
+    let mut obsolete = own[..surplus.max(exposing)].to_vec();
+    obsolete.retain(|known| !opened.chain.needs(known));
     if let Some(last) = obsolete.last() {
         backups::abort_uploads(store, last).await?;
         store
@@ -335,3 +320,6 @@ fn has_deletions(state: &State) -> bool {
                 .any(|timeline| timeline.state == TimelineState::Deleting || !timeline.leaving.is_empty())
     })
 }
+
+#[cfg(test)]
+mod tests;

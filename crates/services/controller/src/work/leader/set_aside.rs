@@ -3,8 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use lakebed_control_client::recoveries;
-use lakebed_placement::State;
+use lakebed_control_client::recoveries::{self, InUse};
 use lakebed_placement::recovery::aftermath;
 use tokio::time::{Instant, sleep};
 
@@ -23,7 +22,7 @@ pub(super) async fn run(controller: Arc<Controller>) {
     let (clock, mut due) = (Clock::new(), Instant::now());
     loop {
         sleep(POLL).await;
-        let state = {
+        let found = {
             let state = controller.raft.state();
             if aftermath::held_until(&state, clock.now()).is_some() {
                 due = Instant::now();
@@ -32,14 +31,14 @@ pub(super) async fn run(controller: Arc<Controller>) {
             if Instant::now() < due {
                 continue;
             }
-            State::clone(&state)
+            controller.recorded_store(&state).zip(InUse::of(&state))
         };
         due = Instant::now() + RETRY;
-        let Some(address) = controller.recorded_store(&state) else {
+        let Some((address, used)) = found else {
             continue;
         };
         due = Instant::now() + REPEAT;
-        let delete = async { recoveries::delete_set_aside(&controller.open_store(&address)?, &state).await };
+        let delete = async { recoveries::delete_unused(&controller.open_store(&address)?, &used).await };
         if let Err(error) = delete.await {
             tracing::warn!("cannot delete objects that a recovery may have set aside; retrying: {error:#}");
             due = Instant::now() + RETRY;
