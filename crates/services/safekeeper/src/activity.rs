@@ -8,7 +8,7 @@
 //! An [`Activity`] belongs to a timeline's name, not to its files. A watch may thus arrive before the timeline is created,
 //! and survives its repair. The commit LSN and the watches share a lock, so no wake-up is lost between them.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
@@ -33,10 +33,27 @@ pub(crate) struct Activities {
     /// Notified when a running timeline turns out to be corrupt.
     pub(crate) corruption: Notify,
     pub(crate) keyring: Keyring,
-    /// Notified when a timeline may have to be locked or unlocked although the keyring has not changed.
-    pub(crate) locking: Notify,
-    /// Notified when a timeline of an encrypted tenant starts.
-    pub(crate) encrypting: Notify,
+    /// Timelines that may have to be locked or unlocked although the keyring has not changed.
+    pub(crate) locking: Marked,
+    /// Timelines of encrypted tenants that have started.
+    pub(crate) encrypting: Marked,
+}
+
+/// The timelines that one task has to visit.
+#[derive(Debug, Default)]
+pub(crate) struct Marked(Mutex<BTreeSet<Name>>, Notify);
+
+impl Marked {
+    fn add(&self, name: Name) {
+        lock(&self.0).insert(name);
+        self.1.notify_one();
+    }
+
+    /// Waits for an addition. Cancel-safe.
+    pub(crate) async fn take(&self) -> Vec<Name> {
+        self.1.notified().await;
+        Vec::from_iter(std::mem::take(&mut *lock(&self.0)))
+    }
 }
 
 impl Activities {
@@ -192,8 +209,8 @@ impl Activity {
     /// An encrypted timeline has started, or a timeline has stopped for want of its key.
     pub(crate) fn wake_key_tasks(&self) {
         if let Some(all) = self.all.upgrade() {
-            all.locking.notify_one();
-            all.encrypting.notify_one();
+            all.locking.add(self.name);
+            all.encrypting.add(self.name);
         }
     }
 

@@ -80,11 +80,8 @@ async fn await_creations(node: u64, controllers: Vec<String>, problem: &watch::S
 
 async fn follow(safekeeper: Arc<Safekeeper>, problem: watch::Sender<Option<String>>) {
     let began = Instant::now();
-    let mut pending: Vec<_> = safekeeper
-        .timelines()
-        .iter()
-        .map(|timeline| (timeline.name, Chase::default()))
-        .collect();
+    let names = safekeeper.names(|_| true).into_iter();
+    let mut pending: Vec<_> = names.map(|name| (name, Chase::default())).collect();
     while !pending.is_empty() {
         let checks =
             futures::stream::iter(pending).map(|(name, chase)| check(&safekeeper, name, chase, began));

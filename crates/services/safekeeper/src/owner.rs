@@ -57,6 +57,24 @@ enum Exit {
     Connected(Box<ProposerStream>),
     /// The last proposer disconnected: continue on the shared runtime.
     Disconnected,
+    /// The queues are closed and empty, and the disk is idle.
+    Closed,
+}
+
+/// An owner without its queues and task.
+pub(crate) struct Parked(AcceptorDriver, DiskWorker);
+
+impl std::fmt::Debug for Parked {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Parked")
+    }
+}
+
+impl Parked {
+    pub(crate) fn new(loaded: Loaded, publisher: Publisher, metrics: Metrics) -> Box<Parked> {
+        let driver = AcceptorDriver::new(loaded.acceptor, loaded.intake, loaded.files, publisher, metrics);
+        Box::new(Parked(driver, DiskWorker::new(loaded.disk)))
+    }
 }
 
 /// See the module header.
@@ -69,28 +87,26 @@ pub(crate) struct Owner {
 }
 
 impl Owner {
-    pub(crate) fn new(loaded: Loaded, inbox: Inbox, publisher: Publisher, metrics: Metrics) -> Owner {
+    pub(crate) fn new(Parked(driver, disk): Parked, inbox: Inbox) -> Owner {
         Owner {
             inbox,
-            driver: AcceptorDriver::new(loaded.acceptor, loaded.intake, loaded.files, publisher, metrics),
-            disk: DiskWorker::new(loaded.disk),
+            driver,
+            disk,
             streams: None,
         }
     }
 
-    /// Runs until shutdown or a failure.
-    pub(crate) async fn run(mut self, shutdown: CancellationToken) {
+    /// Runs until its queues are closed. `None` after shutdown or a failure.
+    pub(crate) async fn run(mut self, shutdown: CancellationToken) -> Option<Box<Parked>> {
         loop {
             self.driver.release_buffers();
             self.disk.close_files();
-            let Exit::Connected(stream) = self.run_until_exit(&shutdown).await else {
-                return;
+            self = match self.run_until_exit(&shutdown).await {
+                // Boxed, so that an idle timeline's task stays small.
+                Exit::Connected(stream) => Box::pin(thread::run(self, *stream, shutdown.clone())).await?,
+                Exit::Closed => return Some(Box::new(Parked(self.driver, self.disk))),
+                Exit::Stopped | Exit::Disconnected => return None,
             };
-            // Boxed, so that an idle timeline's task stays small.
-            match Box::pin(thread::run(self, *stream, shutdown.clone())).await {
-                Some(owner) => self = owner,
-                None => return,
-            }
         }
     }
 
@@ -99,7 +115,7 @@ impl Owner {
         self.streams = Some(JoinSet::from_iter([propose::serve(first)]));
         let exit = self.run_until_exit(shutdown).await;
         let mut streams = self.streams.take().unwrap_or_default();
-        if matches!(exit, Exit::Disconnected) {
+        if matches!(exit, Exit::Disconnected | Exit::Closed) {
             return Some(self);
         }
         // This closes the queues and releases the reply slots, so each stream sends its final status and ends.
@@ -146,8 +162,10 @@ impl Owner {
                     self.disk
                         .start_maintenance(job, self.driver.files(), self.driver.truncations())?;
                     continue;
-                } else if draining {
+                } else if draining && shutdown.is_cancelled() {
                     return Ok(Exit::Stopped);
+                } else if draining {
+                    return Ok(Exit::Closed);
                 } else if self.disk.start_space_probe_if_due() {
                     continue;
                 } else if self.streams.as_ref().is_some_and(JoinSet::is_empty)
@@ -183,7 +201,8 @@ impl Owner {
                 request = inbox.requests.recv(), if accepting => match request {
                     Some(next) if matches!(next.request, Request::Elected { .. }) => (elected, barrier) = (Some(next), true),
                     Some(next) => driver.request(next).await?,
-                    None => draining = true,
+                    // No sender waits for these two, so they may have arrived just before the queues were closed.
+                    None => draining = inbox.retention.is_empty() && inbox.maintenance.is_empty(),
                 },
             }
         }

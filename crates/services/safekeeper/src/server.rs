@@ -5,8 +5,8 @@
 //! registers, and serves.
 
 mod encryption;
+mod table;
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -51,6 +51,7 @@ use crate::timeline::{self, LoadError, Loaded, Timeline};
 use crate::wire;
 use crate::witness::Witness;
 use crate::write::propose;
+use table::Table;
 
 /// Timelines that are read from disk at the same time at the start: each waits for some fsyncs, which a file system serves
 /// together, and needs a few MiB meanwhile.
@@ -61,6 +62,8 @@ const END_GRACE: Duration = Duration::from_secs(5);
 const KEEPALIVE: Duration = Duration::from_secs(5);
 /// Room in a message for what is not WAL.
 const MESSAGE_OVERHEAD_BYTES: usize = 1 << 20;
+/// How often unused timelines are parked.
+const PARK_INTERVAL: Duration = Duration::from_secs(1);
 /// The protocol version that introduced folded term histories.
 const FOLDING_PROTOCOL: u32 = 2;
 
@@ -78,7 +81,7 @@ pub async fn run(
 pub struct Safekeeper {
     config: SafekeeperConfig,
     data_dir: Arc<DataDir>,
-    timelines: RwLock<BTreeMap<Name, Arc<Timeline>>>,
+    timelines: RwLock<Table>,
     activities: Arc<Activities>,
     /// Held while a timeline is made or removed.
     changing: Mutex<()>,
@@ -116,22 +119,21 @@ impl Safekeeper {
             let metrics = Metrics::default();
             let backup = config.backup.clone().map(Backup::open).transpose()?.map(Arc::new);
             let activities = Activities::with_keyring(backup.is_some(), keyring);
-            let mut timelines = BTreeMap::new();
+            let mut timelines = Table::default();
             let mut opening = tokio::task::JoinSet::new();
             for name in data_dir.list()? {
                 if opening.len() >= LOADS_AT_A_TIME
                     && let Some(opened) = opening.join_next().await
                 {
-                    let timeline: Arc<Timeline> = opened?;
-                    timelines.insert(timeline.name, timeline);
+                    timelines.insert(opened?);
+                    timelines.park_unused();
                 }
                 let (directory, metrics) = (data_dir.path(name), metrics.clone());
                 let activity = activities.of(name);
                 opening.spawn(async move { Timeline::open_with(activity, directory, &metrics).await });
             }
             while let Some(opened) = opening.join_next().await {
-                let timeline = opened?;
-                timelines.insert(timeline.name, timeline);
+                timelines.insert(opened?);
             }
             Ok(Arc::new(Safekeeper {
                 config,
@@ -197,6 +199,15 @@ impl Safekeeper {
             self.serve_stream(scrub::run(self.clone()));
             self.serve_stream(scrub::mending::run(self.clone()));
             self.serve_stream(encryption::run(self.clone()));
+            let this = self.clone();
+            self.serve_stream(async move {
+                while tokio::time::timeout(PARK_INTERVAL, this.ending.cancelled())
+                    .await
+                    .is_err()
+                {
+                    this.write().park_unused();
+                }
+            });
             let service = SafekeeperServer::new(Service::new(self.clone()))
                 .max_decoding_message_size(wire::MAX_APPEND_BYTES + MESSAGE_OVERHEAD_BYTES);
             let witness = v1::witness_server::WitnessServer::new(Witness::start(self.clone()));
@@ -231,7 +242,7 @@ impl Safekeeper {
             {
                 // One that is being made is there then, and no other follows.
                 let _changing = self.changing.lock().await;
-                for timeline in self.timelines() {
+                for timeline in self.timelines(|_| true) {
                     timeline.end("the safekeeper is shutting down").await;
                 }
             }
@@ -280,7 +291,7 @@ impl Safekeeper {
         if epoch.get() <= self.survived_epoch.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let took_part = self.read().values().any(|timeline| timeline.epoch >= epoch);
+        let took_part = self.read().all.values().any(|timeline| timeline.epoch >= epoch);
         if let Some(backup) = self.backup.as_ref().filter(|_| !took_part) {
             let is_superseded = backup.is_superseded().await;
             if is_superseded.map_err(|error| Status::unavailable(error.to_string()))? {
@@ -312,7 +323,7 @@ impl Safekeeper {
     /// Starts a timeline and adds it to the table.
     fn start(&self, name: Name, loaded: Loaded) -> Arc<Timeline> {
         let timeline = Timeline::start(self.activities.of(name), loaded, &self.metrics);
-        self.write().insert(name, timeline.clone());
+        self.write().insert(timeline.clone());
         // Again: the uploader may have looked for it before it was in the table.
         timeline.activity.touch();
         if !timeline.activity.keys.is_plain() {
@@ -325,18 +336,28 @@ impl Safekeeper {
         &self.activities
     }
 
-    /// All timelines.
-    pub(crate) fn timelines(&self) -> Vec<Arc<Timeline>> {
-        self.read().values().cloned().collect()
+    pub(crate) fn names(&self, wanted: impl Fn(&Timeline) -> bool) -> Vec<Name> {
+        let table = self.read();
+        table
+            .all
+            .values()
+            .filter(|it| wanted(it))
+            .map(|it| it.name)
+            .collect()
+    }
+
+    /// The wanted timelines. Each is looked up when its turn comes.
+    pub(crate) fn timelines(&self, wanted: fn(&Timeline) -> bool) -> impl Iterator<Item = Arc<Timeline>> {
+        self.names(wanted)
+            .into_iter()
+            .filter_map(|name| self.timeline(name).ok())
     }
 
     /// The state of all timelines, for people and scripts.
     pub fn status_json(&self) -> serde_json::Value {
-        let timelines: Vec<_> = self
-            .read()
-            .values()
-            .map(|timeline| timeline.status_json())
-            .collect();
+        // One at a time, because lookups wait for the lock.
+        let status = |name| Some(self.read().all.get(&name)?.status_json());
+        let timelines: Vec<_> = self.names(|_| true).into_iter().filter_map(status).collect();
         serde_json::json!({
             "node_id": self.config.node_id,
             "scrub": self.scrub.status_json(),
@@ -348,13 +369,13 @@ impl Safekeeper {
     /// backup). Takes constant time.
     pub fn load(&self) -> (u64, u64) {
         let lag = self.backup.as_ref().map_or(0, |backup| backup.largest_lag());
-        (self.read().len() as u64, lag)
+        (self.read().all.len() as u64, lag)
     }
 
     /// A timeline that has stopped or takes no WAL, and why; none while all work. A missing key is no fault of this node.
     pub fn stopped(&self) -> Option<String> {
         let timelines = self.read();
-        timelines.values().find_map(|timeline| {
+        timelines.awake().find_map(|timeline| {
             let view = timeline.view().borrow().clone();
             let reason = view.stopped.or(view.full).filter(|_| !view.locked)?;
             Some(format!(
@@ -386,17 +407,17 @@ impl Safekeeper {
         )
     }
 
-    fn read(&self) -> std::sync::RwLockReadGuard<'_, BTreeMap<Name, Arc<Timeline>>> {
+    fn read(&self) -> std::sync::RwLockReadGuard<'_, Table> {
         self.timelines.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn write(&self) -> std::sync::RwLockWriteGuard<'_, BTreeMap<Name, Arc<Timeline>>> {
+    fn write(&self) -> std::sync::RwLockWriteGuard<'_, Table> {
         self.timelines.write().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// A timeline, working or stopped.
     pub(crate) fn timeline(&self, name: Name) -> Result<Arc<Timeline>, Status> {
-        let found = self.read().get(&name).cloned();
+        let found = self.write().get(name, &self.metrics);
         found.ok_or_else(|| {
             Status::not_found(format!(
                 "there is no timeline {}/{} on this safekeeper",
@@ -559,7 +580,7 @@ impl Safekeeper {
             .map_err(|error| {
                 Status::internal(format!("the timeline could not be deleted: {error}; try again"))
             })?;
-        self.write().remove(&name);
+        self.write().all.remove(&name);
         Ok(())
     }
 }
@@ -623,67 +644,4 @@ fn check_equal(timeline: &Timeline, asked: &Durable) -> Result<Generation, Statu
 }
 
 #[cfg(test)]
-mod tests {
-    use lakebed_types::{TenantId, TimelineId};
-
-    use super::*;
-
-    /// Lets a call begin, and drops it where it waits.
-    async fn give_up_at_once<T>(call: impl Future<Output = T>) {
-        tokio::select! {
-            biased;
-            _ = call => panic!("it did not have to wait"),
-            () = std::future::ready(()) => {}
-        }
-    }
-
-    async fn soon(holds: impl Fn() -> bool) {
-        let wait = async {
-            while !holds() {
-                tokio::task::yield_now().await;
-            }
-        };
-        let patience = Duration::from_secs(60);
-        tokio::time::timeout(patience, wait).await.expect("it goes on");
-    }
-
-    #[tokio::test]
-    async fn whoever_gave_up_waiting_for_a_timeline_finds_it_made() {
-        let home = tempfile::tempdir().unwrap();
-        let config = serde_json::json!({"data_dir": home.path(), "listen": "127.0.0.1:0", "node_id": 1});
-        let config = serde_json::from_value(config).unwrap();
-        let safekeeper = Safekeeper::open(config).await.unwrap();
-        let name = (TenantId([7; 16]), TimelineId([8; 16]));
-        let request = v1::CreateSafekeeperTimelineRequest {
-            start_lsn: 3 << 24,
-            cluster: Some(v1::ClusterIdentity {
-                system_identifier: 7,
-                postgres_major: 16,
-                wal_segment_bytes: 1 << 24,
-                ..Default::default()
-            }),
-            membership: Some(v1::Membership {
-                generation: 1,
-                current: vec![1],
-                ..Default::default()
-            }),
-            ..Default::default()
-        };
-        give_up_at_once(safekeeper.create(name, request.clone(), Admission::default())).await;
-        soon(|| safekeeper.directory(name).exists()).await;
-        let timeline = safekeeper
-            .create(name, request.clone(), Admission::default())
-            .await
-            .unwrap();
-        assert!(timeline.working.is_some());
-
-        give_up_at_once(safekeeper.delete(name, Epoch::ORIGINAL, Admission::default())).await;
-        soon(|| !safekeeper.directory(name).exists()).await;
-        let timeline = safekeeper
-            .create(name, request, Admission::default())
-            .await
-            .unwrap();
-        assert_eq!(timeline.view().borrow().stopped, None);
-        assert!(safekeeper.directory(name).exists());
-    }
-}
+mod tests;

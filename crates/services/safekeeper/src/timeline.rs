@@ -1,6 +1,7 @@
 //! One timeline as the rest of the safekeeper holds it: a handle to its owner task, and what may be read of it.
 //!
 //! A timeline that cannot be opened, or whose disk failed, is still there to be looked at: stopped, with the reason.
+//! One that nobody holds is *parked*: it keeps its owner's state, but has no queues and no task.
 
 use std::fs::File;
 use std::io;
@@ -27,7 +28,7 @@ use crate::backup::rollback::RollbackGuard;
 use crate::backup::uploader::BackupStatus;
 use crate::metrics::Metrics;
 use crate::owner::{
-    self, DonorCheck, Inbox, Maintenance, MembershipChange, Owner, ProposerRequest, Publisher,
+    self, DonorCheck, Inbox, Maintenance, MembershipChange, Owner, Parked, ProposerRequest, Publisher,
     RetentionUpdate,
 };
 use crate::read::decoded::DecodedWal;
@@ -291,15 +292,18 @@ pub struct Timeline {
     pub(crate) activity: Arc<Activity>,
     /// `None` when it could not be opened.
     pub working: Option<Working>,
+    /// What is left of `working` while it is parked. Only the safekeeper's table sees that state.
+    parked: Option<(WalFiles, Arc<RecentWal>)>,
     view: Arc<watch::Sender<View>>,
     end: CancellationToken,
-    owner: Mutex<Option<JoinHandle<()>>>,
+    owner: Mutex<Option<JoinHandle<Option<Box<Parked>>>>>,
     backup: std::sync::Mutex<BackupStatus>,
     scrub: std::sync::Mutex<ScrubStatus>,
     /// Open streams of proposers.
     pub proposers: Gauge,
     pub(crate) signals: WriterSignals,
-    metrics: Metrics,
+    /// The gauges of running and of stopped timelines.
+    gauges: (Gauge, Gauge),
     /// In one of the gauges.
     counted: AtomicBool,
     /// See [`Safekeeper::plaintext_remaining`](crate::Safekeeper::plaintext_remaining).
@@ -352,6 +356,7 @@ impl Timeline {
             activity,
             rollback: RollbackGuard::default(),
             working: None,
+            parked: None,
             view,
             end: CancellationToken::new(),
             owner: Mutex::default(),
@@ -359,7 +364,10 @@ impl Timeline {
             scrub: std::sync::Mutex::default(),
             proposers: Gauge::default(),
             signals: WriterSignals::default(),
-            metrics: metrics.clone(),
+            gauges: (
+                metrics.timelines_running.clone(),
+                metrics.timelines_stopped.clone(),
+            ),
             counted: AtomicBool::new(true),
             plaintext: AtomicU64::new(1),
         }
@@ -367,21 +375,58 @@ impl Timeline {
 
     /// Starts the owner of a timeline that was read.
     pub(crate) fn start(activity: Arc<Activity>, loaded: Loaded, metrics: &Metrics) -> Arc<Timeline> {
-        let name = activity.name;
-        let span = tracing::info_span!("timeline", tenant = %name.0, timeline = %name.1);
-        let (acceptor, files) = (&loaded.acceptor, loaded.files.clone());
-        let (flush, _) = acceptor.ends();
-        let epoch = Epoch::of(acceptor.state().membership.generation);
-        tracing::info!(parent: &span, term = %acceptor.state().term, %flush, "timeline started");
+        let ((tenant, id), term) = (activity.name, loaded.acceptor.state().term);
+        tracing::info!(%tenant, timeline = %id, %term, flush = %loaded.acceptor.ends().0, "timeline started");
+        metrics.timelines_running.inc();
+        let view = Arc::new(watch::Sender::new(View::default()));
+        let publisher = Publisher::new(view.clone(), activity.clone());
+        let shared = (loaded.files.clone(), publisher.recent.clone());
+        // It publishes the state, from which the timeline takes its epoch.
+        let owner = Parked::new(loaded, publisher, metrics.clone());
+        let mut timeline = Timeline::without_owner(activity, view, metrics);
+        timeline.run(std::future::ready(Some(owner)), shared, metrics);
+        Arc::new(timeline)
+    }
+
+    /// Closes the queues. The owner finishes what it has received, and its task returns it.
+    pub(crate) fn park(&mut self) {
+        if let Some(Working { files, recent, .. }) = self.working.take() {
+            self.parked = Some((files, recent));
+        }
+    }
+
+    pub(crate) fn is_parked(&self) -> bool {
+        self.parked.is_some()
+    }
+
+    pub(crate) fn has_task(&mut self) -> bool {
+        self.owner
+            .get_mut()
+            .as_ref()
+            .is_some_and(|task| !task.is_finished())
+    }
+
+    /// Undoes [`Timeline::park`]. The new task waits for the former one, so the timeline never has two owners.
+    pub(crate) fn unpark(&mut self, metrics: &Metrics) {
+        if let Some(shared) = self.parked.take() {
+            let former = self.owner.get_mut().take();
+            self.run(async { former?.await.ok()? }, shared, metrics);
+        }
+    }
+
+    /// Gives the owner queues and a task.
+    fn run(
+        &mut self,
+        owner: impl Future<Output = Option<Box<Parked>>> + Send + 'static,
+        (files, recent): (WalFiles, Arc<RecentWal>),
+        metrics: &Metrics,
+    ) {
         let (mail, requests) = mpsc::channel(owner::MAX_REQUESTS);
         let (questions, donor_checks) = mpsc::channel(owner::MAX_DONOR_CHECKS);
         let (notes, retention) = mpsc::channel(owner::MAX_RETENTION_UPDATES);
         let (orders, membership) = mpsc::channel(owner::MAX_MEMBERSHIP_CHANGES);
         let (repairs, maintenance) = mpsc::channel(owner::MAX_MAINTENANCE);
         let (streams, new_streams) = mpsc::channel(owner::MAX_NEW_STREAMS);
-        let view = Arc::new(watch::Sender::new(View::default()));
-        let end = CancellationToken::new();
-        metrics.timelines_running.inc();
         let inbox = Inbox {
             requests,
             donor_checks,
@@ -390,11 +435,12 @@ impl Timeline {
             maintenance,
             streams: new_streams,
         };
-        let publisher = Publisher::new(view.clone(), activity.clone());
-        let recent = publisher.recent.clone();
-        let owner = Owner::new(loaded, inbox, publisher, metrics.clone());
-        let owner = tokio::spawn(owner.run(end.clone()).instrument(span));
-        let working = Working {
+        let ((tenant, id), end) = (self.name, self.end.clone());
+        let span = tracing::info_span!(parent: None, "timeline", %tenant, timeline = %id);
+        let task = async move { Owner::new(*owner.await?, inbox).run(end).await };
+        // Boxed, because a task keeps the memory of its future for as long as it has a handle.
+        *self.owner.get_mut() = Some(tokio::spawn(Box::pin(task.instrument(span))));
+        self.working = Some(Working {
             mail,
             questions,
             notes,
@@ -405,14 +451,7 @@ impl Timeline {
             decoded: DecodedWal::new(files.clone(), metrics.clone()),
             recent,
             files,
-        };
-        Arc::new(Timeline {
-            epoch,
-            working: Some(working),
-            end,
-            owner: Mutex::new(Some(owner)),
-            ..Timeline::without_owner(activity, view, metrics)
-        })
+        });
     }
 
     /// Refuses a caller from the other side of a disaster recovery: its WAL has the same LSNs, but other records.
@@ -486,9 +525,9 @@ impl Timeline {
         self.activity.publish(Lsn::INVALID);
         if self.counted.swap(false, Ordering::Relaxed) {
             let gauge = if was_running {
-                &self.metrics.timelines_running
+                &self.gauges.0
             } else {
-                &self.metrics.timelines_stopped
+                &self.gauges.1
             };
             gauge.dec();
         }

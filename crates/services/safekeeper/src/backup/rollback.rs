@@ -97,8 +97,9 @@ impl RollbackGuard {
 pub(crate) async fn run(safekeeper: Arc<Safekeeper>) {
     let passes = async {
         loop {
-            let searches = stream::iter(safekeeper.timelines())
-                .map(|timeline| learn(safekeeper.clone(), timeline, SEARCH_TIMEOUT));
+            let unchecked = safekeeper.timelines(|timeline| !timeline.rollback.0.initialized());
+            let searches =
+                stream::iter(unchecked).map(|timeline| learn(safekeeper.clone(), timeline, SEARCH_TIMEOUT));
             let failure = searches
                 .buffer_unordered(SEARCHES_AT_A_TIME)
                 .fold(None, |first, next| std::future::ready(first.or(next.err())));

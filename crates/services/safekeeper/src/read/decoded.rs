@@ -13,6 +13,7 @@ use lakebed_wal::page::WalFormat;
 use lakebed_wal::parse::{RecordError, parse_record_into};
 use lakebed_wal::record::DecodedRecord;
 use lakebed_wal::stream::{RawRecord, StreamError, WalDecoder};
+use prometheus_client::metrics::counter::Counter;
 use tokio::sync::OnceCell;
 
 use crate::backup::BackupError;
@@ -69,7 +70,7 @@ type Batch = ((Lsn, ShardCount), Arc<OnceCell<Arc<Decoded>>>);
 pub struct DecodedWal {
     files: WalFiles,
     recent: Mutex<VecDeque<Batch>>,
-    metrics: Metrics,
+    decoded_bytes: Counter,
 }
 
 impl DecodedWal {
@@ -78,7 +79,7 @@ impl DecodedWal {
         DecodedWal {
             files,
             recent: Mutex::default(),
-            metrics,
+            decoded_bytes: metrics.decoded_bytes,
         }
     }
 
@@ -128,7 +129,7 @@ impl DecodedWal {
         let decoded = job
             .await
             .unwrap_or_else(|error| Err(self.files.damaged(at.lsn, &error)))?;
-        self.metrics.decoded_bytes.inc_by(decoded.bytes as u64);
+        self.decoded_bytes.inc_by(decoded.bytes as u64);
         Ok(Arc::new(decoded))
     }
 }

@@ -27,7 +27,7 @@ pub(crate) async fn run(safekeeper: Arc<Safekeeper>) {
     let rounds = async {
         loop {
             let mut found = false;
-            for timeline in safekeeper.timelines() {
+            for timeline in safekeeper.timelines(|timeline| timeline.view().borrow().damage.is_some()) {
                 let damage = timeline.view().borrow().damage.clone();
                 if let Some(damage) = damage {
                     found = true;

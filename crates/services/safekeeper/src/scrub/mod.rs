@@ -127,12 +127,14 @@ pub(crate) async fn run(safekeeper: Arc<Safekeeper>) {
 }
 
 async fn pass(safekeeper: &Safekeeper, passes: &Passes) {
-    let timelines = safekeeper.timelines();
+    let timelines = safekeeper.names(|_| true);
     passes.timelines.store(timelines.len() as u64, Ordering::Release);
     passes.timelines_done.store(0, Ordering::Release);
     passes.begun.fetch_add(1, Ordering::AcqRel);
-    for timeline in timelines {
-        round(safekeeper, &timeline).await;
+    for name in timelines {
+        if let Ok(timeline) = safekeeper.timeline(name) {
+            round(safekeeper, &timeline).await;
+        }
         passes.timelines_done.fetch_add(1, Ordering::AcqRel);
     }
     passes.ended.fetch_add(1, Ordering::AcqRel);

@@ -28,15 +28,15 @@ impl Safekeeper {
     /// counts at least 1 until this process has checked it. The tenant's WAL is encrypted when all its safekeepers return 0.
     pub fn plaintext_remaining(&self, tenant: TenantId) -> u64 {
         let timelines = self.read();
-        let of_tenant = timelines.values().filter(|timeline| timeline.name.0 == tenant);
-        of_tenant
+        timelines
+            .of_tenant(tenant)
             .map(|timeline| timeline.plaintext.load(Ordering::Acquire))
             .sum()
     }
 
     /// Whether a timeline of the tenant is here.
     pub fn holds(&self, tenant: TenantId) -> bool {
-        self.read().values().any(|timeline| timeline.name.0 == tenant)
+        self.read().of_tenant(tenant).next().is_some()
     }
 }
 
@@ -52,9 +52,14 @@ pub(super) async fn run(safekeeper: Arc<Safekeeper>) {
 async fn lock_and_unlock(safekeeper: &Arc<Safekeeper>) {
     let activities = safekeeper.activities();
     let mut changes = activities.keyring.changes();
+    let mut only = None;
     loop {
         let (mut busy, mut unlockable) = (false, Vec::new());
-        for timeline in safekeeper.timelines() {
+        let is_mismatched = |it: &Timeline| it.view().borrow().locked == it.activity.keys.access().is_ok();
+        for name in only.unwrap_or_else(|| safekeeper.names(is_mismatched)) {
+            let Ok(timeline) = safekeeper.timeline(name) else {
+                continue;
+            };
             let has_key = timeline.activity.keys.access().is_ok();
             let (locked, running) = {
                 let view = timeline.view();
@@ -72,11 +77,11 @@ async fn lock_and_unlock(safekeeper: &Arc<Safekeeper>) {
             // A load must finish even if this task ends, because it writes to the data directory.
             let _ = safekeeper.streams.spawn(unlock(owned, some)).await;
         }
-        tokio::select! {
-            _ = changes.changed() => {}
-            () = activities.locking.notified() => {}
-            () = tokio::time::sleep(BUSY_PAUSE), if busy => {}
-        }
+        only = tokio::select! {
+            _ = changes.changed() => None,
+            names = activities.locking.take() => Some(names).filter(|_| !busy),
+            () = tokio::time::sleep(BUSY_PAUSE), if busy => None,
+        };
     }
 }
 
@@ -136,9 +141,15 @@ fn is_current(safekeeper: &Safekeeper, timeline: &Arc<Timeline>) -> bool {
 async fn encrypt_all(safekeeper: &Safekeeper) {
     let activities = safekeeper.activities();
     let mut changes = activities.keyring.changes();
+    let mut only = None;
     loop {
         let mut failed = false;
-        for timeline in safekeeper.timelines() {
+        let is_unchecked =
+            |it: &Timeline| it.plaintext.load(Ordering::Acquire) > 0 && !it.activity.keys.is_plain();
+        for name in only.unwrap_or_else(|| safekeeper.names(is_unchecked)) {
+            let Ok(timeline) = safekeeper.timeline(name) else {
+                continue;
+            };
             let Ok(Access::Encrypted { required, .. }) = timeline.activity.keys.access() else {
                 continue;
             };
@@ -152,11 +163,11 @@ async fn encrypt_all(safekeeper: &Safekeeper) {
                 failed = true;
             }
         }
-        tokio::select! {
-            _ = changes.changed() => {}
-            () = activities.encrypting.notified() => {}
-            () = tokio::time::sleep(RETRY_PAUSE), if failed => {}
-        }
+        only = tokio::select! {
+            _ = changes.changed() => None,
+            names = activities.encrypting.take() => Some(names).filter(|_| !failed),
+            () = tokio::time::sleep(RETRY_PAUSE), if failed => None,
+        };
     }
 }
 
