@@ -124,10 +124,7 @@ pub async fn run(args: RoleArgs, managers: Managers) -> anyhow::Result<()> {
     // A stopped timeline leaves the node ready: it serves all others.
     let node_problem = unready.clone();
     let health = move || {
-        let stopped = health.timelines().iter().find_map(|timeline| {
-            let reason = timeline.stopped()?;
-            Some(format!("timeline {}: {reason}", timeline.identity.timeline))
-        });
+        let stopped = health.stopped();
         Health::from(stopped.or_else(&node_problem).or_else(|| keys.problem()))
     };
     let admission = Admission::default();

@@ -114,7 +114,6 @@ impl Pageserver {
         node.keep_disk_within_bounds();
         node.age_caches();
         node.keep_secondaries_warm();
-        node.keep_gauges_current();
         node.disk.metrics.register(registry);
         Ok(Pageserver {
             node,

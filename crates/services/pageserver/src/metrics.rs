@@ -1,6 +1,7 @@
 //! Counters and gauges of a pageserver.
 
-use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use lakebed_layer::MergeCount;
 use prometheus_client::metrics::counter::Counter;
@@ -240,24 +241,22 @@ impl Metrics {
 
     /// Tells what is kept, of all timelines together.
     pub fn keeps(&self, timelines: &[Arc<Timeline>]) {
-        let set = |gauge: &Gauge, to: u64| gauge.set(i64::try_from(to).unwrap_or(i64::MAX));
-        let sizes: Vec<_> = timelines.iter().map(|timeline| timeline.sizes()).collect();
-        let sizes = || sizes.iter();
-        set(&self.layer_bytes, sizes().map(|sizes| sizes.layer_bytes).sum());
-        set(
+        let all: Vec<_> = timelines.iter().map(|timeline| kept_by(timeline)).collect();
+        for (at, gauge) in self.kept().into_iter().enumerate() {
+            gauge.set(all.iter().map(|kept| kept[at]).sum());
+        }
+    }
+
+    /// In the order of [`kept_by`].
+    fn kept(&self) -> [&Gauge; 6] {
+        [
+            &self.layer_bytes,
             &self.history_bytes,
-            sizes().map(|sizes| sizes.history_bytes).sum(),
-        );
-        let copies = sizes().map(|sizes| sizes.copies as u64);
-        set(&self.copied_layers, copies.sum());
-        set(&self.dead_bytes, sizes().map(|sizes| sizes.dead_bytes).sum());
-        let versions = timelines.iter();
-        let versions = versions.map(|timeline| timeline.catalogue(Catalogue::versions) as u64);
-        set(&self.catalogue_versions, versions.sum());
-        let leases = timelines
-            .iter()
-            .map(|timeline| timeline.kept_history().leases.len() as u64);
-        set(&self.leases, leases.sum());
+            &self.copied_layers,
+            &self.dead_bytes,
+            &self.catalogue_versions,
+            &self.leases,
+        ]
     }
 
     /// Counts what a merge did between two moments.
@@ -268,5 +267,65 @@ impl Metrics {
             .inc_by(after.bytes_written - before.bytes_written);
         self.compaction_images.inc_by(after.images - before.images);
         self.compaction_dropped.inc_by(after.dropped - before.dropped);
+    }
+}
+
+fn kept_by(timeline: &Timeline) -> [i64; 6] {
+    let (sizes, versions) = (timeline.sizes(), timeline.catalogue(Catalogue::versions) as u64);
+    let (copies, leases) = (sizes.copies as u64, timeline.lease_count() as u64);
+    [
+        sizes.layer_bytes,
+        sizes.history_bytes,
+        copies,
+        sizes.dead_bytes,
+        versions,
+        leases,
+    ]
+    .map(u64::cast_signed)
+}
+
+/// The sums over one shard's timelines, by which the controllers balance the pageservers.
+#[derive(Debug, Default)]
+pub(crate) struct ShardTotals {
+    pub layer_bytes: Gauge,
+    pub pages_served: AtomicU64,
+    pub wal_bytes_ingested: AtomicU64,
+}
+
+/// One timeline's part of the sums of its node and shard, until it is dropped. So no sum needs a visit to the others.
+#[derive(Debug)]
+pub(crate) struct Tally {
+    pub shard: Arc<ShardTotals>,
+    gauges: [Gauge; 6],
+    counted: Mutex<[i64; 6]>,
+}
+
+impl Tally {
+    pub fn new(metrics: &Metrics, shard: Arc<ShardTotals>) -> Tally {
+        let (gauges, counted) = (metrics.kept().map(Gauge::clone), Mutex::default());
+        Tally {
+            shard,
+            gauges,
+            counted,
+        }
+    }
+
+    pub fn update(&self, timeline: &Timeline) {
+        self.count(|| kept_by(timeline));
+    }
+
+    fn count(&self, kept: impl FnOnce() -> [i64; 6]) {
+        let mut counted = self.counted.lock().unwrap_or_else(PoisonError::into_inner);
+        let before = std::mem::replace(&mut *counted, kept());
+        self.shard.layer_bytes.inc_by(counted[0] - before[0]);
+        for (at, gauge) in self.gauges.iter().enumerate() {
+            gauge.inc_by(counted[at] - before[at]);
+        }
+    }
+}
+
+impl Drop for Tally {
+    fn drop(&mut self) {
+        self.count(Default::default);
     }
 }

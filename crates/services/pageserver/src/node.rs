@@ -28,6 +28,7 @@
 use std::collections::{HashMap, HashSet};
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -43,14 +44,14 @@ use tokio_util::task::TaskTracker;
 use crate::config::{PageserverConfig, PageserverLimits};
 use crate::maintenance::image_queue::{self, ImageQueue};
 use crate::memory::{Memory, MemoryUse, Shares};
-use crate::metrics::Metrics;
+use crate::metrics::{Metrics, ShardTotals};
 use crate::read::hot::HotPages;
 use crate::read::page_cache::PageCache;
 use crate::storage::layer_disk::{DiskPolicy, LayerDisk};
 use crate::storage::manifest::Cluster;
 use crate::time_slices::TimeSlices;
 use crate::timeline::detach::Detached;
-use crate::timeline::{Timeline, TimelineError};
+use crate::timeline::{ANY_STOPPED, Timeline, TimelineError};
 use crate::write::feed::lag::Lags;
 use crate::write::feed::watches::Watches;
 use crate::write::import::branch::Inheritance;
@@ -358,6 +359,22 @@ impl Node {
         self.table.timelines()
     }
 
+    pub(crate) fn timelines_of(&self, (tenant, shard): ShardKey) -> Vec<Arc<Timeline>> {
+        self.table.timelines_of(tenant, Some(shard))
+    }
+
+    pub(crate) fn shard_totals(&self) -> Vec<(ShardKey, Arc<ShardTotals>)> {
+        self.table.all_totals()
+    }
+
+    /// A timeline whose ingest has stopped, and why.
+    pub fn stopped(&self) -> Option<String> {
+        let timelines = ANY_STOPPED.load(Ordering::SeqCst).then(|| self.timelines())?;
+        let describe =
+            |it: &Arc<Timeline>| Some(format!("timeline {}: {}", it.identity.timeline, it.stopped()?));
+        timelines.iter().find_map(describe)
+    }
+
     /// Every shard that is attached or about to be resumed, with its generation.
     pub fn held_shards(&self) -> HashMap<ShardKey, Generation> {
         self.table.held_shards()
@@ -427,13 +444,13 @@ impl Node {
         self.kept_news.notify_one();
     }
 
-    /// Starts the task that updates those gauges.
+    /// Starts the task that does so. Without it, each timeline updates its part after a flush or compaction.
     pub fn keep_gauges_current(self: &Arc<Self>) {
         let node = self.clone();
         self.spawn(async move {
             loop {
                 node.kept_news.notified().await;
-                node.metrics.keeps(&node.timelines());
+                node.timelines().iter().for_each(|timeline| timeline.tell_kept());
                 tokio::time::sleep(TELL_KEPT).await;
             }
         });
@@ -604,6 +621,7 @@ impl Node {
                 tracing::warn!("object storage is unavailable; recent changes will be ingested again from the safekeepers");
             }
         }
+        self.attachments.close().await;
         self.disk.close().await;
     }
 

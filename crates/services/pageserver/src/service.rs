@@ -462,10 +462,7 @@ impl Pageserver for PageService {
         request: Request<v1::GetSizesRequest>,
     ) -> Result<Response<v1::GetSizesResponse>, Status> {
         let (tenant, shard) = convert::shard(request.into_inner().shard.as_ref()).map_err(invalid)?;
-        let all = self.node.timelines();
-        let own = all
-            .into_iter()
-            .filter(move |timeline| timeline.identity.tenant == tenant && timeline.identity.shard == shard);
+        let own = self.node.timelines_of((tenant, shard)).into_iter();
         let size = |timeline: Arc<Timeline>| {
             Some(v1::TimelineSize {
                 timeline: timeline.identity.timeline.0.to_vec().into(),
@@ -485,8 +482,7 @@ impl Pageserver for PageService {
         let (request, node) = (request.into_inner(), self.node.clone());
         let (tenant, shard) = convert::shard(request.shard.as_ref()).map_err(invalid)?;
         let inspected = if request.timeline.is_empty() {
-            let mut own = node.timelines();
-            own.retain(|timeline| timeline.identity.tenant == tenant && timeline.identity.shard == shard);
+            let own = node.timelines_of((tenant, shard));
             tokio::task::spawn_blocking(move || inspect::all(&own))
         } else {
             let timeline = node.peek(tenant, shard, timeline_id(&request.timeline)?).await;

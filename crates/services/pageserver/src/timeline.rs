@@ -64,8 +64,8 @@ mod writer;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Arc, RwLock};
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock, RwLock};
 use std::time::{Duration, Instant};
 
 use lakebed_blobstore::BlobStore;
@@ -80,6 +80,7 @@ use crate::catalogue::Catalogue;
 use crate::catalogue::below::Shared;
 use crate::maintenance::background;
 use crate::memory::Account;
+use crate::metrics::Tally;
 use crate::storage::layer_disk::LayerDisk;
 use crate::storage::layer_handle::LayerHandle;
 use crate::storage::manifest::{Cluster, Manifest, Parent};
@@ -99,6 +100,7 @@ use writer::{Memtables, Writer};
 
 pub use changes::Changes;
 pub use error::{NotTaken, TimelineError};
+pub(crate) use writer::ANY_STOPPED;
 
 /// Catalogue files that are the tier's own and never part of a basebackup begin with this.
 pub const OWN_FILES: &str = ".lakebed/";
@@ -281,9 +283,8 @@ pub struct Timeline {
     pub(crate) reader_waits: Notify,
     /// It has no feed, only watches.
     dormant: AtomicBool,
-    /// Its load since it was opened.
-    pub(crate) pages_served: AtomicU64,
-    pub(crate) wal_bytes_ingested: AtomicU64,
+    /// Set when a node runs it.
+    pub(crate) tally: OnceLock<Tally>,
 }
 
 /// Where a timeline is to be kept, and how.
@@ -422,8 +423,7 @@ impl Timeline {
             stalled: Notify::new(),
             reader_waits: Notify::new(),
             dormant: AtomicBool::new(false),
-            pages_served: AtomicU64::new(0),
-            wal_bytes_ingested: AtomicU64::new(0),
+            tally: OnceLock::new(),
             identity,
             common,
             retention,

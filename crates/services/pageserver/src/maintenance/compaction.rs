@@ -96,7 +96,7 @@ async fn retry<T, F: Future<Output = Result<T, TimelineError>>>(
     loop {
         // Boxed, so that an idle timeline's task stays small.
         let done = Box::pin(work()).await;
-        node.tell_kept();
+        timeline.tell_kept();
         match done {
             Ok(done) => return Some(done),
             Err(TimelineError::Manifest(error @ ManifestError::Superseded { .. })) => {
@@ -224,6 +224,7 @@ async fn merge(node: &Node, timeline: &Arc<Timeline>, running: Box<Running>) -> 
         drop(turn);
         if let Some(finished) = finished {
             timeline.commit_merge(finished).await?;
+            timeline.tell_kept();
             metrics.merges.inc();
         }
         metrics.merged(&before, &running.count());

@@ -18,6 +18,7 @@ use super::stored::Stored;
 use super::table::Running;
 use super::{Attachment, Node, NodeError, ShardKey, TimelineSpec, claims, tenure, wait_for};
 use crate::maintenance::compaction;
+use crate::metrics::Tally;
 use crate::storage::manifest::inventory::Inventory;
 use crate::storage::manifest::{ManifestError, Parent, Place};
 use crate::timeline::{Identity, Timeline, TimelineError, warm_up};
@@ -101,7 +102,7 @@ impl Node {
             self.table.retire(key, generation)?;
         }
         let timelines = attachment.timelines;
-        self.table.list_unopened(key, &timelines);
+        let changed = self.table.list_unopened(key, &timelines);
         let attached: HashSet<_> = timelines.iter().map(|spec| spec.timeline).collect();
         // A client waits for a new branch.
         let urgent = !is_new && timelines.len() == 1;
@@ -112,6 +113,9 @@ impl Node {
             // What runs was told of since the list was written.
             Begin::WhatIsStored => self.timeline(key.0, key.1, spec.timeline).is_err(),
         });
+        let queue = OpenQueue::new(new);
+        // Before anything can fail: a repeated attach finds no change.
+        let is_saved = !attachment.retired && self.attachments.append(key, changed, is_new).await;
         let opener = Opener {
             node: self,
             key,
@@ -121,7 +125,7 @@ impl Node {
             inventory: OnceLock::new(),
             opening: watch::Sender::default(),
         };
-        let not_opened = opener.open_all(OpenQueue::new(new), urgent).await?;
+        let not_opened = opener.open_all(queue, urgent).await?;
         if !urgent
             && !not_opened
                 .iter()
@@ -135,6 +139,7 @@ impl Node {
             self.storage.remove_purged(key, is_purged).await;
         }
         match is_new || attachment.retired {
+            _ if is_saved => {}
             true => self.attachments.save().await?,
             // Whoever waits for a branch need not wait for this.
             false => self.attachments.save_soon(&self.tasks, self.shutdown.clone()),
@@ -382,6 +387,8 @@ impl Opener<'_> {
         let (tell, safekeepers) = watch::channel(spec.safekeepers.clone());
         timeline.allow(spec.kept.clone());
         timeline.set_image_policy(node.storage.image_policy(spec.images));
+        let tally = || Tally::new(&node.metrics, node.table.totals(self.key));
+        timeline.tally.get_or_init(tally).update(&timeline);
         let running = Running {
             timeline: timeline.clone(),
             spec,

@@ -1,10 +1,15 @@
 //! What is attached to a node, as the controllers describe it, and its list on local disk.
 //!
 //! With the list a node that restarts while the controllers are down goes on.
+//!
+//! A long list is not rewritten for each change. Its *journal* has a line with its version and the list's CRC32C, and then
+//! an [`Entry`] in JSON on each line. The list is rewritten when the journal is as long, and when the node stops. A release
+//! without journals therefore sees an outdated list only after a crash, as does a node that was absent during the changes.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -15,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::table::ShardTable;
-use super::{NodeError, blocking};
+use super::{NodeError, ShardKey, blocking};
 use crate::storage::manifest::{Cluster, Parent};
 use crate::timeline::history::Kept;
 
@@ -23,10 +28,9 @@ use crate::timeline::history::Kept;
 const ATTACHMENTS: &str = "attachments.json";
 /// When the list is written that nobody waits for.
 const SOON: Duration = Duration::from_millis(100);
-/// The same for the longest lists.
-const LATEST: Duration = Duration::from_secs(5);
-/// Between those two, delayed saves write at this rate.
-const BYTES_PER_MILLISECOND: u64 = 2000;
+const JOURNAL: &str = "attachments.journal";
+/// A shorter list has no journal.
+const LONG_BYTES: usize = 64 << 10;
 
 /// One shard as the controller describes it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,16 +67,38 @@ pub struct TimelineSpec {
     pub images: ImageBounds,
 }
 
+/// A change of one shard.
+#[derive(Serialize, Deserialize)]
+struct Entry {
+    key: ShardKey,
+    changed: Vec<TimelineId>,
+    /// With those of the changed timelines that exist. `None` if the shard is gone.
+    now: Option<Attachment>,
+}
+
+#[derive(Default)]
+struct Journal {
+    /// Of the list that it continues.
+    checksum: u32,
+    bytes: usize,
+    /// Zero if the list must be rewritten first.
+    limit: usize,
+}
+
+fn heading(checksum: u32) -> Vec<u8> {
+    format!("1 {checksum:08x}\n").into_bytes()
+}
+
 /// The shard table's copy on local disk.
 pub(super) struct AttachmentFile {
     path: PathBuf,
     table: Arc<ShardTable>,
     /// A delayed save is scheduled.
     scheduled: AtomicBool,
-    /// Size of the last list.
-    bytes: AtomicU64,
+    /// Spares the changes of a short list the wait for `journal`.
+    is_long: AtomicBool,
     /// Held from the snapshot to the rename, so that an older snapshot cannot replace a newer one.
-    writing: Mutex<()>,
+    journal: Mutex<Journal>,
 }
 
 impl AttachmentFile {
@@ -81,8 +107,8 @@ impl AttachmentFile {
             path: data_dir.join(ATTACHMENTS),
             table: table.clone(),
             scheduled: AtomicBool::new(false),
-            bytes: AtomicU64::new(0),
-            writing: Mutex::default(),
+            is_long: AtomicBool::new(false),
+            journal: Mutex::default(),
         })
     }
 
@@ -91,11 +117,9 @@ impl AttachmentFile {
         if self.scheduled.swap(true, Ordering::Relaxed) {
             return;
         }
-        // A long list would otherwise keep a processor busy for as long as branches are being created.
-        let delay = Duration::from_millis(self.bytes.load(Ordering::Relaxed) / BYTES_PER_MILLISECOND);
-        let (file, delay) = (self.clone(), delay.clamp(SOON, LATEST));
+        let file = self.clone();
         tasks.spawn(async move {
-            shutdown.run_until_cancelled(tokio::time::sleep(delay)).await;
+            shutdown.run_until_cancelled(tokio::time::sleep(SOON)).await;
             if let Err(error) = file.save().await {
                 tracing::warn!(%error, "could not save the list of attachments; after a restart the controller reattaches missing shards");
             }
@@ -108,18 +132,83 @@ impl AttachmentFile {
         blocking(move || file.write()).await?
     }
 
+    /// Durably saves a change of a shard and of these timelines.
+    pub async fn save_part(
+        self: &Arc<Self>,
+        key: ShardKey,
+        changed: Vec<TimelineId>,
+    ) -> Result<(), NodeError> {
+        match self.append(key, changed, true).await {
+            true => Ok(()),
+            false => self.save().await,
+        }
+    }
+
+    /// Adds a change to the journal. Returns false if the list has to be saved instead.
+    pub async fn append(self: &Arc<Self>, key: ShardKey, changed: Vec<TimelineId>, sync: bool) -> bool {
+        let file = self.clone();
+        let appended = blocking(move || file.write_entry(key, changed, sync));
+        self.is_long.load(Ordering::Relaxed) && matches!(appended.await, Ok(Ok(true)))
+    }
+
+    fn write_entry(&self, key: ShardKey, changed: Vec<TimelineId>, sync: bool) -> io::Result<bool> {
+        let mut journal = self.journal.lock().unwrap_or_else(PoisonError::into_inner);
+        if journal.bytes >= journal.limit || changed.is_empty() && !sync {
+            return Ok(journal.bytes < journal.limit);
+        }
+        // Nothing may follow a line that has failed.
+        let limit = std::mem::take(&mut journal.limit);
+        let (path, now) = (
+            self.path.with_file_name(JOURNAL),
+            self.table.attachment(key, &changed),
+        );
+        let mut line = serde_json::to_vec(&Entry { key, changed, now })?;
+        line.push(b'\n');
+        if journal.bytes == 0 {
+            atomic::replace(&path, &heading(journal.checksum))?;
+        }
+        journal.bytes += line.len();
+        let mut file = std::fs::File::options().append(true).open(path)?;
+        file.write_all(&line)?;
+        if sync {
+            file.sync_data()?;
+        }
+        journal.limit = limit;
+        Ok(true)
+    }
+
+    /// Moves the journal into the list, where earlier releases find it.
+    pub async fn close(self: &Arc<Self>) {
+        let has_entries = self.journal.lock().is_ok_and(|journal| journal.bytes > 0);
+        if has_entries && let Err(error) = self.save().await {
+            tracing::warn!(%error, "could not save the list of attachments; its journal stays");
+        }
+    }
+
     fn write(&self) -> Result<(), NodeError> {
-        let _one = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut journal = self.journal.lock().unwrap_or_else(PoisonError::into_inner);
         self.scheduled.store(false, Ordering::Relaxed);
-        let attachments = self.table.attachments();
+        journal.limit = 0;
         let path = &self.path;
         let failed = |source| NodeError::Local {
             path: path.clone(),
             source,
         };
-        let json = serde_json::to_vec_pretty(&attachments).map_err(|error| failed(error.into()))?;
-        self.bytes.store(json.len() as u64, Ordering::Relaxed);
-        atomic::replace(path, &json).map(drop).map_err(failed)
+        let json = serde_json::to_vec(&self.table.attachments()).map_err(|error| failed(error.into()))?;
+        atomic::replace(path, &json).map_err(failed)?;
+        // The list may have become the one that the journal names again.
+        match std::fs::remove_file(path.with_file_name(JOURNAL)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed.and_then(|()| atomic::sync_directory(&path.with_file_name("."))),
+        }
+        .map_err(failed)?;
+        *journal = Journal {
+            checksum: crc32c::crc32c(&json),
+            bytes: 0,
+            limit: json.len(),
+        };
+        self.is_long.store(json.len() >= LONG_BYTES, Ordering::Relaxed);
+        Ok(())
     }
 
     /// The list that a former process left, if any.
@@ -128,11 +217,44 @@ impl AttachmentFile {
         let Ok(bytes) = std::fs::read(path) else {
             return Vec::new();
         };
-        serde_json::from_slice(&bytes).unwrap_or_else(|error| {
+        let list = serde_json::from_slice(&bytes).unwrap_or_else(|error| {
             tracing::warn!(path = %path.display(), %error, "the list of attachments is unreadable; waiting for the controller");
             Vec::new()
-        })
+        });
+        let journal = std::fs::read(path.with_file_name(JOURNAL)).unwrap_or_default();
+        match journal.strip_prefix(&heading(crc32c::crc32c(&bytes))[..]) {
+            Some(entries) => replay(list, entries),
+            None => list,
+        }
     }
+}
+
+/// Applies the entries of a journal, up to a torn one.
+fn replay(list: Vec<Attachment>, entries: &[u8]) -> Vec<Attachment> {
+    let by_id =
+        |shard: &mut Attachment| BTreeMap::from_iter(shard.timelines.drain(..).map(|it| (it.timeline, it)));
+    let keyed = |mut shard: Attachment| ((shard.tenant, shard.shard), (by_id(&mut shard), shard));
+    let mut shards = BTreeMap::from_iter(list.into_iter().map(keyed));
+    for entry in serde_json::Deserializer::from_slice(entries)
+        .into_iter()
+        .map_while(Result::ok)
+    {
+        let Entry { key, changed, now } = entry;
+        let known = shards.remove(&key);
+        let Some(mut now) = now else { continue };
+        let known = known.filter(|(_, known)| known.generation == now.generation);
+        let mut timelines = known.map(|(timelines, _)| timelines).unwrap_or_default();
+        for id in &changed {
+            timelines.remove(id);
+        }
+        timelines.extend(by_id(&mut now));
+        shards.insert(key, (timelines, now));
+    }
+    let whole = shards.into_values().map(|(timelines, shard)| Attachment {
+        timelines: timelines.into_values().collect(),
+        ..shard
+    });
+    whole.collect()
 }
 
 /// Those that hang on none of the others, then those that hang on these, and so on.
@@ -154,3 +276,6 @@ pub(super) fn parents_first(mut specs: Vec<TimelineSpec>) -> Vec<Vec<TimelineSpe
     }
     sorted
 }
+
+#[cfg(test)]
+mod tests;

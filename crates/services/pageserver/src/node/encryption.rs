@@ -6,7 +6,6 @@
 use std::collections::{HashMap, HashSet};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
@@ -21,7 +20,7 @@ use super::{NodeError, ShardKey, blocking};
 use crate::clock::sleep_until;
 use crate::read::page_cache::PageCache;
 use crate::storage::layer_store::is_plaintext;
-use crate::timeline::{Timeline, TimelineError};
+use crate::timeline::TimelineError;
 
 /// Pause between passes over a tenant that is being encrypted, since timelines may be attached meanwhile.
 const PASS: Duration = Duration::from_secs(1);
@@ -74,12 +73,6 @@ impl<'a> TenantEncryptor<'a> {
             || entries(&self.storage.shards_directory()).map_or(true, |found| found.iter().any(is_its))
     }
 
-    fn timelines_of(&self, tenant: TenantId) -> Vec<Arc<Timeline>> {
-        let mut timelines = self.table.timelines();
-        timelines.retain(|timeline| timeline.identity.tenant == tenant);
-        timelines
-    }
-
     pub async fn encrypt_tenants(&self) {
         let mut changes = self.keyring().changes();
         // When each tenant's next pass is due; never, once it is finished.
@@ -115,7 +108,7 @@ impl<'a> TenantEncryptor<'a> {
     async fn encrypt_tenant(&self, tenant: TenantId, required: bool) -> Result<usize, NodeError> {
         let mut outcome = Ok(());
         if !required {
-            for timeline in self.timelines_of(tenant) {
+            for timeline in self.table.timelines_of(tenant, None) {
                 outcome = outcome.and(timeline.encryptor().encrypt_objects().await);
             }
         }
@@ -187,7 +180,7 @@ impl<'a> TenantEncryptor<'a> {
             let mut again = None;
             for tenant in locked {
                 let mut closed = true;
-                for timeline in self.timelines_of(tenant) {
+                for timeline in self.table.timelines_of(tenant, None) {
                     closed &= timeline.forget_data_keys();
                     pages.forget(timeline.identity.timeline);
                     tokio::task::yield_now().await;

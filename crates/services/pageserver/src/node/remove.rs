@@ -61,8 +61,7 @@ impl Node {
         }
         let _ = std::fs::remove_dir_all(self.storage.directory(key, timeline));
         self.pages.forget(timeline);
-        self.tell_kept();
-        self.attachments.save().await
+        self.attachments.save_part(key, vec![timeline]).await
     }
 
     /// Deletes a shard and its objects, after a split has replaced it or was aborted.
@@ -95,7 +94,7 @@ impl Node {
         deleted?;
         self.table.finish_drop(key, generation)?;
         let _ = std::fs::remove_dir_all(self.storage.shard_directory(key));
-        self.attachments.save().await
+        self.attachments.save_part(key, Vec::new()).await
     }
 
     /// Forgets a shard that is held at `generation` or a lower one, without any request to object storage. Its local
@@ -123,7 +122,7 @@ impl Node {
             // An earlier call may have failed below.
             None => {}
         }
-        self.attachments.save().await?;
+        self.attachments.save_part(key, Vec::new()).await?;
         if !self.secondaries.contains(key) {
             self.secondaries.remove_files(key).await;
         }
@@ -156,7 +155,6 @@ impl Node {
             self.pages.forget(timeline.identity.timeline);
         }
         self.storage.remove_manifest_copies(key);
-        self.tell_kept();
     }
 }
 

@@ -1,15 +1,16 @@
 //! The shards that a node holds, with their generations and open timelines. Nothing here does I/O.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use lakebed_layer::ImagePolicy;
-use lakebed_types::{Generation, ShardIdentity, TenantId, TimelineId};
+use lakebed_types::{Generation, ShardCount, ShardIdentity, TenantId, TimelineId};
 use tokio::sync::{OwnedMutexGuard, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::pending::PendingOpens;
 use super::{Attachment, NodeError, ShardKey, TimelineSpec};
+use crate::metrics::ShardTotals;
 use crate::timeline::Timeline;
 
 /// An open timeline, with the handles of its tasks.
@@ -41,6 +42,7 @@ struct Shard {
     tenure: Generation,
     /// Many stored timelines may have to be opened, so it pays to list the shard.
     opens_in_bulk: bool,
+    totals: Arc<ShardTotals>,
 }
 
 impl Shard {
@@ -56,6 +58,7 @@ impl Shard {
             released: false,
             tenure: generation,
             opens_in_bulk: false,
+            totals: Arc::default(),
         }
     }
 
@@ -63,12 +66,25 @@ impl Shard {
         self.timelines.values().map(|running| running.timeline.clone())
     }
 
+    fn spec(&self, id: TimelineId) -> Option<&TimelineSpec> {
+        let open = self.timelines.get(&id).map(|running| &running.spec);
+        open.or_else(|| self.unopened.get(&id))
+    }
+
     fn take_running(&mut self) -> Vec<Running> {
         std::mem::take(&mut self.timelines).into_values().collect()
     }
 }
 
-type Shards = HashMap<ShardKey, Shard>;
+type Shards = BTreeMap<ShardKey, Shard>;
+
+fn of_tenant(shards: &Shards, tenant: TenantId) -> impl Iterator<Item = (ShardIdentity, &Shard)> {
+    let least = ShardCount::new(1).and_then(|one| ShardIdentity::new(0, one));
+    let from = least
+        .into_iter()
+        .flat_map(move |least| shards.range((tenant, least)..));
+    from.map_while(move |((of, shard), found)| (*of == tenant).then_some((*shard, found)))
+}
 
 #[derive(Default)]
 pub(super) struct ShardTable {
@@ -104,9 +120,7 @@ impl ShardTable {
     /// Whether a controller has described the timeline, which it does only once that has its data or a parent.
     pub fn is_described(&self, key: ShardKey, id: TimelineId) -> bool {
         let shards = self.read();
-        shards
-            .get(&key)
-            .is_some_and(|it| it.timelines.contains_key(&id) || it.unopened.contains_key(&id))
+        shards.get(&key).is_some_and(|shard| shard.spec(id).is_some())
     }
 
     pub fn timeline(
@@ -129,11 +143,8 @@ impl ShardTable {
 
     pub fn catalogue_of(&self, tenant: TenantId, id: TimelineId) -> Result<Arc<Timeline>, NodeError> {
         let shards = self.read();
-        let own = shards
-            .iter()
-            .filter(|((of, shard), _)| *of == tenant && shard.keeps_catalogue());
-        let found =
-            own.filter_map(|((_, shard), found)| Some((shard.count().get(), found.timelines.get(&id)?)));
+        let own = of_tenant(&shards, tenant).filter(|(shard, _)| shard.keeps_catalogue());
+        let found = own.filter_map(|(shard, found)| Some((shard.count().get(), found.timelines.get(&id)?)));
         found
             .min_by_key(|(count, _)| *count)
             .map(|(_, running)| running.timeline.clone())
@@ -142,6 +153,27 @@ impl ShardTable {
 
     pub fn timelines(&self) -> Vec<Arc<Timeline>> {
         self.read().values().flat_map(Shard::open_timelines).collect()
+    }
+
+    /// A tenant's open timelines, in one shard or in all.
+    pub fn timelines_of(&self, tenant: TenantId, only: Option<ShardIdentity>) -> Vec<Arc<Timeline>> {
+        let shards = self.read();
+        let own = of_tenant(&shards, tenant).filter(|(shard, _)| only.is_none_or(|only| only == *shard));
+        own.flat_map(|(_, found)| found.open_timelines()).collect()
+    }
+
+    pub fn totals(&self, key: ShardKey) -> Arc<ShardTotals> {
+        self.read()
+            .get(&key)
+            .map(|shard| shard.totals.clone())
+            .unwrap_or_default()
+    }
+
+    /// Of the shards that have an open timeline.
+    pub fn all_totals(&self) -> Vec<(ShardKey, Arc<ShardTotals>)> {
+        let shards = self.read();
+        let open = shards.iter().filter(|(_, shard)| !shard.timelines.is_empty());
+        open.map(|(key, shard)| (*key, shard.totals.clone())).collect()
     }
 
     pub fn timeline_count(&self) -> u64 {
@@ -187,9 +219,7 @@ impl ShardTable {
     /// Whether a shard of the tenant is attached or about to be resumed.
     pub fn holds(&self, tenant: TenantId) -> bool {
         let shards = self.read();
-        shards
-            .iter()
-            .any(|(key, shard)| key.0 == tenant && !shard.dropped)
+        of_tenant(&shards, tenant).any(|(_, shard)| !shard.dropped)
             || self.pending.shards().keys().any(|key| key.0 == tenant)
     }
 
@@ -199,9 +229,7 @@ impl ShardTable {
         let pending = self.pending.shards();
         let pending = pending.iter().filter(|(key, _)| key.0 == tenant);
         let pending = pending.map(|(_, attachment)| attachment.timelines.len() as u64);
-        let held = shards
-            .iter()
-            .filter(|(key, shard)| key.0 == tenant && !shard.dropped);
+        let held = of_tenant(&shards, tenant).filter(|(_, shard)| !shard.dropped);
         let held = held.map(|(_, shard)| {
             let open = shard
                 .open_timelines()
@@ -236,6 +264,23 @@ impl ShardTable {
         let mut attachments: Vec<_> = kept.map(attachment).collect();
         attachments.extend(pending.into_values());
         attachments
+    }
+
+    /// An attached shard, with those of these timelines that it has.
+    pub fn attachment(&self, key: ShardKey, timelines: &[TimelineId]) -> Option<Attachment> {
+        let shards = self.read();
+        let found = shards.get(&key).filter(|shard| !shard.dropped)?;
+        Some(Attachment {
+            tenant: key.0,
+            shard: key.1,
+            generation: found.generation,
+            retired: found.retired,
+            timelines: timelines
+                .iter()
+                .filter_map(|id| found.spec(*id))
+                .cloned()
+                .collect(),
+        })
     }
 
     /// Records the ownership of a shard. If the generation is new, returns the timelines of the previous one.
@@ -304,13 +349,24 @@ impl ShardTable {
     }
 
     /// Notes what is about to be opened. It stays in the list on local disk, whether it can be opened or not.
-    pub fn list_unopened(&self, key: ShardKey, specs: &[TimelineSpec]) {
+    /// Returns the timelines whose description is new.
+    pub fn list_unopened(&self, key: ShardKey, specs: &[TimelineSpec]) -> Vec<TimelineId> {
         let mut shards = self.write();
-        if let Some(shard) = shards.get_mut(&key) {
-            let new = specs.iter().map(|spec| (spec.timeline, spec.clone()));
-            let new = new.filter(|(timeline, _)| !shard.timelines.contains_key(timeline));
-            shard.unopened.extend(new);
-        }
+        let Some(shard) = shards.get_mut(&key) else {
+            return Vec::new();
+        };
+        let changed = Vec::from_iter(
+            specs
+                .iter()
+                .filter(|spec| shard.spec(spec.timeline) != Some(spec)),
+        );
+        let new = changed
+            .iter()
+            .filter(|spec| !shard.timelines.contains_key(&spec.timeline));
+        shard
+            .unopened
+            .extend(new.map(|&spec| (spec.timeline, spec.clone())));
+        changed.iter().map(|spec| spec.timeline).collect()
     }
 
     /// Applies a new description to an open timeline. Returns false if it is not open.

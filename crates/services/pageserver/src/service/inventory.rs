@@ -30,9 +30,9 @@ impl ShardInventories for Inventories {
             self.0.clone(),
         );
         let inventory = tokio::task::spawn_blocking(move || {
-            let (mut own, mut inventory) = (node.timelines(), v1::ShardInventory::default());
+            let (mut own, mut inventory) = (node.timelines_of(shard), v1::ShardInventory::default());
             // A provisional timeline may have an old manifest.
-            own.retain(|it| (it.identity.tenant, it.identity.shard) == shard && !it.is_provisional());
+            own.retain(|it| !it.is_provisional());
             inventory.timelines = own.iter().map(|timeline| describe(timeline)).collect();
             Response::new(inventory)
         });

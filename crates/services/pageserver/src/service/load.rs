@@ -1,6 +1,5 @@
 //! The size and load of each shard, by which the controllers balance the pageservers.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -30,16 +29,15 @@ impl ShardLoads for Loads {
 }
 
 fn list(node: &Node) -> v1::ShardLoadList {
-    let (mut list, mut shards) = (v1::ShardLoadList::default(), BTreeMap::<_, v1::ShardLoad>::new());
+    let mut list = v1::ShardLoadList::default();
     list.opening = node.still_opening() > 0;
-    for timeline in node.timelines() {
-        let (tenant, shard) = (timeline.identity.tenant, timeline.identity.shard);
-        let sum = shards.entry((tenant, shard)).or_default();
-        sum.shard.get_or_insert_with(|| convert::shard_ref(tenant, shard));
-        sum.layer_bytes += timeline.sizes().layer_bytes;
-        sum.pages_served += timeline.pages_served.load(Relaxed);
-        sum.wal_bytes_ingested += timeline.wal_bytes_ingested.load(Relaxed);
+    for ((tenant, shard), totals) in node.shard_totals() {
+        let mut load = v1::ShardLoad::default();
+        load.shard = Some(convert::shard_ref(tenant, shard));
+        load.layer_bytes = totals.layer_bytes.get().cast_unsigned();
+        load.pages_served = totals.pages_served.load(Relaxed);
+        load.wal_bytes_ingested = totals.wal_bytes_ingested.load(Relaxed);
+        list.shards.push(load);
     }
-    list.shards = shards.into_values().collect();
     list
 }

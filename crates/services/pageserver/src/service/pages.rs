@@ -265,9 +265,10 @@ fn served<'a>(
         shard: identity.shard,
         key,
     };
-    timeline
-        .pages_served
-        .fetch_add(pages.clone().count() as u64, Relaxed);
+    if let Some(tally) = timeline.tally.get() {
+        let count = pages.clone().count() as u64;
+        tally.shard.pages_served.fetch_add(count, Relaxed);
+    }
     node.metrics.served(pages.clone().map(|(_, cost)| cost));
     // The first page of a scan stands for its ordinary ones, which would only displace the hot pages.
     let is_notable = |cost| !mode.is_scan || timeline.wants_image(cost) || is_unusual(cost);

@@ -474,6 +474,15 @@ impl Timeline {
         self.retention.kept_history()
     }
 
+    pub(crate) fn lease_count(&self) -> usize {
+        self.retention.read().lease_count()
+    }
+
+    /// Brings its part of the node's gauges up to date.
+    pub(crate) fn tell_kept(&self) {
+        self.tally.get().inspect(|tally| tally.update(self));
+    }
+
     /// Retains the auxiliary files at `lsn` for a branch that is about to copy them.
     pub fn begin_branch(&self, branch: TimelineId, lsn: Lsn) {
         self.retention.write().begin_branch(branch, lsn);

@@ -170,6 +170,10 @@ impl History {
         self.leases.remove(&(lsn, holder.to_owned()));
     }
 
+    pub fn lease_count(&self) -> usize {
+        self.leases.len()
+    }
+
     fn is_quiet(&self, now: Instant) -> bool {
         self.quiet_until.is_some_and(|until| now < until)
     }

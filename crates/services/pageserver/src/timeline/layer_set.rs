@@ -425,8 +425,9 @@ impl LayerSet {
     ) -> Result<(), TimelineError> {
         let mut manifests = self.lock().await;
         self.retention.write().abort_branch(branch);
-        let mut header = manifests.header().clone();
-        if header.branches.remove(&branch).is_some() {
+        if manifests.header().branches.contains_key(&branch) {
+            let mut header = manifests.header().clone();
+            header.branches.remove(&branch);
             self.store_branches(&mut manifests, header).await?;
             removed();
             self.common.compaction_due.notify_one();

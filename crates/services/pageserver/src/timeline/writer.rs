@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use lakebed_layer::{Memtable, SpareMemory, Unflushed};
 use lakebed_redo::PageBytes;
@@ -12,6 +13,9 @@ use super::image::Added;
 use super::{Changes, Common, NotTaken, TimelineError, empty_table};
 use crate::catalogue::Encoded;
 use crate::catalogue::below::is_prewarm_list;
+
+/// Whether ingest has ever stopped in this process. Until then, a health check need not visit the timelines.
+pub(crate) static ANY_STOPPED: AtomicBool = AtomicBool::new(false);
 
 /// The changes that are in no layer yet.
 #[derive(Debug)]
@@ -136,6 +140,7 @@ impl Writer {
     }
 
     pub fn stop(&self, reason: String) {
+        ANY_STOPPED.store(true, Ordering::SeqCst);
         self.change(|tables| tables.stopped.get_or_insert(reason).clone());
     }
 
@@ -162,6 +167,7 @@ impl Writer {
                 // A part of the batch may be in the table. Reads do not see it, and it must not be stored.
                 tables.broken = true;
                 tables.stopped.get_or_insert(reason);
+                ANY_STOPPED.store(true, Ordering::SeqCst);
             }
             if tables.broken {
                 return;

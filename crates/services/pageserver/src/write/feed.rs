@@ -41,6 +41,7 @@ use self::debt::Debt;
 use self::lag::Lag;
 use self::watches::Subscription;
 use crate::clock::sleep_until;
+use crate::metrics::Tally;
 use crate::node::Node;
 use crate::replication_slots;
 use crate::storage::manifest::Cluster;
@@ -425,8 +426,11 @@ impl Follower<'_> {
             if !admission.admit(batch.entries.len(), commit).await {
                 return Err(End::Yield);
             }
-            let received = batch.entries.len() as u64;
-            timeline.wal_bytes_ingested.fetch_add(received, Relaxed);
+            if let Some(Tally { shard, .. }) = timeline.tally.get() {
+                shard
+                    .wal_bytes_ingested
+                    .fetch_add(batch.entries.len() as u64, Relaxed);
+            }
             let (before, bytes) = (timeline.last_record(), batch.entries.len());
             let ingest = || {
                 let began = Instant::now();

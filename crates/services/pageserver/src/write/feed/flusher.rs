@@ -31,7 +31,8 @@ pub(super) async fn run(node: Arc<Node>, timeline: Arc<Timeline>, stop: Cancella
     (policy.interval, policy.idle) = (node.flush_interval, node.config.idle());
     while let Some(cause) = stop.run_until_cancelled(due(policy, &node, &timeline)).await {
         timeline.flush_schedule().set_routine(false);
-        while let Err(error) = timeline.flush().await {
+        // Boxed, so that an idle timeline's task stays small.
+        while let Err(error) = Box::pin(timeline.flush()).await {
             if let TimelineError::Manifest(error @ ManifestError::Superseded { .. }) = error {
                 tracing::warn!(%error, "the feed ends");
                 timeline.account().set_stuck(true);
@@ -50,6 +51,7 @@ pub(super) async fn run(node: Arc<Node>, timeline: Arc<Timeline>, stop: Cancella
             }
         }
         node.metrics.flushes.inc();
+        timeline.tell_kept();
         if cause == Cause::Memory {
             timeline.release_memory();
             timeline.account().flushed();
