@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use lakebed_placement::index::{Agenda, Index};
 use lakebed_placement::plan::PlacedShard;
 use lakebed_placement::recovery::site_of;
 use lakebed_placement::replicated::Tables;
-use lakebed_placement::{Conditions, NodeRole, Observed, State};
+use lakebed_placement::{Conditions, NodeRole, Observed, State, Tenant};
 use lakebed_types::{NodeId, ShardIdentity, TenantId, TimelineId};
 
 /// What a pageserver is to hold.
@@ -97,6 +98,24 @@ pub struct Residents {
     confirmed: BTreeMap<NodeId, Assignment>,
     /// An unfinished visit may have changed these, even if their confirmed assignment is wanted again.
     unsettled: BTreeSet<NodeId>,
+    agenda: Agenda,
+    /// What [`Residents::may_be_due`] saw last.
+    places: BTreeMap<TenantId, Places>,
+    running: Vec<(NodeId, String, u64)>,
+    standbys: Vec<(TenantId, TimelineId)>,
+}
+
+/// A tenant's shards with their owners, and those in force with their secondaries.
+type Places = Vec<(ShardIdentity, Option<NodeId>)>;
+
+fn places(tenant: &Tenant) -> Places {
+    let owners = tenant
+        .all_shards()
+        .map(|(shard, placed)| (shard, Some(placed.node)));
+    let secondaries = tenant
+        .shards_in_force()
+        .map(|(shard, _)| (shard, tenant.secondary(shard.index())));
+    owners.chain(secondaries).collect()
 }
 
 /// One update of a pageserver: send its secondaries, list its shards, have it release some, and send its limits on replay.
@@ -111,6 +130,29 @@ pub struct Visit {
 }
 
 impl Residents {
+    /// Whether [`Residents::due_with`] has to follow. It visits only the tenants that have changed since the last call.
+    pub fn may_be_due(
+        &mut self,
+        (state, index): (&State, &Index),
+        tables: &Tables,
+        conditions: &Conditions,
+    ) -> bool {
+        let mut is_due = !self.unsettled.is_empty();
+        for id in self.agenda.take(index, 0, usize::MAX) {
+            let now = state.tenants.get(&id).map(places);
+            is_due |= self.places.remove(&id) != now;
+            self.places.extend(now.map(|now| (id, now)));
+        }
+        let nodes = state.nodes.iter();
+        let running =
+            nodes.filter(|(id, node)| node.role == NodeRole::Pageserver && conditions.of(**id).is_up());
+        let running = Vec::from_iter(running.map(|(id, node)| (*id, node.address.clone(), node.incarnation)));
+        let standbys = Vec::from_iter(tables.policies().wanting_standby());
+        is_due |= running != self.running || standbys != self.standbys;
+        (self.running, self.standbys) = (running, standbys);
+        is_due
+    }
+
     /// As [`Residents::due_with`], without standbys.
     pub fn due(&mut self, state: &State, conditions: &Conditions) -> Vec<Visit> {
         self.due_with(state, &Tables::default(), conditions)
@@ -209,7 +251,10 @@ mod tests {
         let conditions = Conditions([(node, Condition::Up)].into());
         let mut residents = Residents::default();
         let mut visit = |state: &State, succeeds: bool| {
+            let may_be_due =
+                residents.may_be_due((state, &Index::default()), &Tables::default(), &conditions);
             let due = residents.due(state, &conditions).pop();
+            assert_eq!(may_be_due, due.is_some());
             due.map(|visit| succeeds.then(|| residents.visited(visit)))
                 .is_some()
         };

@@ -10,7 +10,7 @@ use lakebed_controller_core::roster::name;
 use lakebed_meter::HOUR_MICROS;
 use lakebed_proto::v1;
 use lakebed_proto::v1::meters_client::MetersClient;
-use lakebed_types::TenantId;
+use lakebed_types::{NodeId, TenantId};
 
 use super::{MAX_RESPONSE_BYTES, failure};
 use crate::base::accounting::activity::{Activity, Source};
@@ -25,16 +25,17 @@ const AT_A_TIME: usize = 64;
 
 /// The nodes that have a meter, with their addresses unless they are down. Notes those that have left since the last call.
 pub(crate) fn nodes(controller: &Arc<Controller>) -> BTreeMap<(Source, String), Option<String>> {
-    let ((status, _), mut nodes) = (cluster_status(controller, false), BTreeMap::new());
+    let (status, mut nodes) = (cluster_status(controller, true).0, BTreeMap::new());
     for node in status.nodes.iter().filter(|node| !node.lost) {
         let place = node.node.clone().unwrap_or_default();
-        let address = (node.liveness() != v1::Liveness::Down).then_some(place.address);
+        let address = (!controller.condition(NodeId(place.node_id)).is_down()).then_some(place.address);
         nodes.insert(
             (Source::Storage, name(role_name(node.role()), place.node_id)),
             address,
         );
     }
-    for agent in status.agents {
+    let agents = controller.core().agents.list();
+    for agent in agents {
         nodes.insert(
             (Source::Agent, name("agent", agent.name)),
             agent.alive.then_some(agent.address),

@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use lakebed_keys::{KeyRecord, MAX_KEYS_PER_REQUEST};
 use lakebed_placement::encryption::{Encryption, EncryptionChange};
+use lakebed_placement::index::Agenda;
 use lakebed_placement::{Change, ShardPlacement, State, Tenant};
 use lakebed_proto::v1::tenant_keys_client::TenantKeysClient;
 use lakebed_proto::v1::{self, KeyState};
@@ -25,6 +26,12 @@ const PAUSE: Duration = Duration::from_secs(2);
 
 const SHORT_PAUSE: Duration = Duration::from_millis(500);
 
+/// Tenants whose key all holders have are checked less often, so many for each round on average.
+const CHECKS_PER_ROUND: usize = 256;
+
+/// The most rounds between two such checks. A node forgets a key without data after ten minutes.
+const MAX_ROUNDS: usize = 100;
+
 /// Nodes that are called at a time.
 pub(crate) const AT_A_TIME: usize = 16;
 
@@ -39,8 +46,12 @@ impl Layout {
     }
 }
 
-fn encrypted(state: &State) -> impl Iterator<Item = (TenantId, &Tenant, &Encryption)> {
-    let tenants = state.tenants.iter();
+/// Those of these tenants that have a key.
+fn encrypted<'a>(
+    state: &'a State,
+    ids: impl IntoIterator<Item = &'a TenantId>,
+) -> impl Iterator<Item = (TenantId, &'a Tenant, &'a Encryption)> {
+    let tenants = ids.into_iter().filter_map(|id| state.tenants.get_key_value(id));
     tenants.filter_map(|(id, tenant)| Some((*id, tenant, tenant.encryption.as_ref()?)))
 }
 
@@ -57,11 +68,23 @@ async fn propose(controller: &Controller, change: EncryptionChange) {
 
 /// Records which keys have reached the bucket. No data may depend on a key before that.
 async fn record_backups(controller: &Controller) {
+    let mut agenda = Agenda::default();
     loop {
         let (state_version, unstored) = {
-            let state = controller.raft.state();
-            let unstored = encrypted(&state).filter(|(.., key)| key.stored_version < key.version);
-            let unstored: Vec<_> = unstored.map(|(id, _, key)| (id, key.version)).collect();
+            let state = controller.raft.applied();
+            let unstored_key = |tenant: &Tenant| {
+                tenant
+                    .encryption
+                    .as_ref()
+                    .filter(|key| key.stored_version < key.version)
+                    .map(|key| key.version)
+            };
+            let unstored = agenda
+                .select(state.parts(), |_, tenant| unstored_key(tenant).is_some())
+                .into_iter();
+            let unstored: Vec<_> = unstored
+                .filter_map(|(id, tenant)| Some((id, unstored_key(tenant)?)))
+                .collect();
             (state.version().cloned(), unstored)
         };
         if let Some(wanted) = state_version.filter(|_| !unstored.is_empty()) {
@@ -82,11 +105,13 @@ async fn distribute(controller: &Controller) {
     // The tenants without plaintext in the previous round. One round is not enough: a node that counts late may have
     // uploaded plaintext after another one counted.
     let mut clean = BTreeMap::new();
-    loop {
+    let mut agenda = Agenda::default();
+    for round in 0.. {
+        let due = agenda.take(&controller.raft.applied().index, round, usize::MAX);
         let (mut requests, mut layouts) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::new());
         {
             let state = controller.raft.state();
-            for (id, tenant, key) in encrypted(&state).filter(|(.., key)| key.stored_version > 0) {
+            for (id, tenant, key) in encrypted(&state, &due).filter(|(.., key)| key.stored_version > 0) {
                 for node in tenant.holders() {
                     let is_down = controller.condition(node).is_down();
                     if let Some(address) = state.address(node).filter(|_| !is_down) {
@@ -110,16 +135,30 @@ async fn distribute(controller: &Controller) {
                 reports.entry(tenant).or_default().insert(node, held);
             }
         }
-        *lock(&controller.keys.reports) = reports;
+        let pause = {
+            let mut known = lock(&controller.keys.reports);
+            due.iter().for_each(|tenant| drop(known.remove(tenant)));
+            known.extend(reports);
+            (known.len() / CHECKS_PER_ROUND).clamp(1, MAX_ROUNDS) as i64
+        };
 
         let (mut changes, mut is_busy) = (Vec::new(), false);
         {
             let (state, was_clean) = (controller.raft.state(), std::mem::take(&mut clean));
-            for (tenant, found, key) in encrypted(&state) {
-                is_busy |= wire::encryption_phase(key) != v1::EncryptionPhase::Encrypted;
-                if key.settled_version < key.version
-                    && controller.rotation_obstacle(&state, tenant, found, key).is_none()
-                {
+            for (tenant, found, key) in encrypted(&state, &due) {
+                let is_changing = wire::encryption_phase(key) != v1::EncryptionPhase::Encrypted;
+                let obstacle = controller.rotation_obstacle(&state, tenant, found, key);
+                is_busy |= is_changing;
+                agenda.add_at(
+                    tenant,
+                    round
+                        + if is_changing || obstacle.is_some() {
+                            1
+                        } else {
+                            pause
+                        },
+                );
+                if key.settled_version < key.version && obstacle.is_none() {
                     let version = key.version;
                     changes.push(EncryptionChange::Settled { tenant, version });
                 }
@@ -292,7 +331,8 @@ impl Controller {
             })
         };
         // Revoking the key of a deleted tenant is the usual way to finish with it.
-        let live = encrypted(state).filter(|(_, tenant, _)| tenant.purge_unix_micros.is_none());
+        let live = encrypted(state, state.tenants.keys())
+            .filter(|(_, tenant, _)| tenant.purge_unix_micros.is_none());
         live.filter_map(problem).collect()
     }
 }

@@ -29,7 +29,13 @@ pub(super) async fn run(controller: Arc<Controller>) {
         tokio::time::sleep(PAUSE).await;
         applied.mark_unchanged();
         let known = conditions.borrow_and_update().clone();
-        let visits = residents.due_with(&controller.raft.state(), &controller.raft.tables(), &known);
+        let visits = {
+            let (state, tables) = (controller.raft.applied(), controller.raft.tables());
+            match residents.may_be_due(state.parts(), &tables, &known) {
+                true => residents.due_with(&state, &tables, &known),
+                false => Vec::new(),
+            }
+        };
         if visits.is_empty() {
             tokio::select! {
                 Ok(()) = applied.changed() => {}
