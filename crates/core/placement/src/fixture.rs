@@ -31,6 +31,11 @@ pub fn timeline_id(n: u8) -> TimelineId {
     TimelineId([n; 16])
 }
 
+pub fn timeline_mut(state: &mut State, tenant: TenantId, id: TimelineId) -> &mut crate::Timeline {
+    let tenant = state.tenants.get_mut(&tenant).unwrap();
+    tenant.timelines.get_mut(&id).unwrap()
+}
+
 pub fn register(node: u64, role: NodeRole, incarnation: u64) -> Command {
     Command::RegisterNode {
         node: NodeId(node),

@@ -261,7 +261,7 @@ mod tests {
             serde_json::to_string(&(&table, begin(1), limit)).unwrap(),
             golden.trim_end()
         );
-        table.settle(&State::default());
+        table.settle(&State::default(), &Scope::default());
         assert_eq!(table, Takeovers::default());
     }
 }

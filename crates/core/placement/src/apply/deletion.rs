@@ -242,6 +242,7 @@ pub(crate) fn purge_subtree(tenant: &mut Tenant, root: TimelineId) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::State;
     use crate::change::Change;
     use crate::command::Command;
     use crate::fixture::*;

@@ -252,6 +252,7 @@ mod tests {
     use lakebed_types::Lsn;
 
     use super::*;
+    use crate::State;
     use crate::change::Change;
     use crate::fixture::*;
 

@@ -58,6 +58,7 @@ mod tests {
     use lakebed_types::Lsn;
 
     use super::*;
+    use crate::State;
     use crate::command::{Command, Stamped};
     use crate::fixture::{active, apply, branch, detach, detached, make_ready, tenant_id, timeline_id};
     use crate::retention::Retention;

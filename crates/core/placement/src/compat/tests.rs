@@ -87,7 +87,12 @@ fn clients_leases_with_reserved_names_and_drains_of_any_agent_load() {
         "lakebed.origin.a",
         "a.lakebed-drain",
     ] {
-        drains::set(&mut state, &valid(agent), true, true);
+        drains::set(
+            &mut crate::index::Draft::new(&mut state, None),
+            &valid(agent),
+            true,
+            true,
+        );
     }
     assert_eq!(reload(&state).as_ref(), Ok(&state));
     assert_eq!(state.records_since(), None);

@@ -7,7 +7,7 @@ use crate::{Command, Stamped, drains};
 fn three_tenants() -> State {
     let mut state = initialized(active());
     for (id, name) in [(2, "two"), (3, "three")] {
-        create_tenant(&mut state, id, name, &[100], &[1, 2, 3]);
+        create_tenant(&mut state, id, name, &[11], &[1, 2, 3]);
     }
     state
 }
@@ -48,7 +48,7 @@ fn a_name_or_id_of_an_unchanged_tenant_is_taken() {
         name: name.parse().unwrap(),
         branch: "main".parse().unwrap(),
         timeline: timeline_id(timeline),
-        shards: vec![lakebed_types::NodeId(100)],
+        shards: vec![lakebed_types::NodeId(11)],
         safekeepers: [lakebed_types::NodeId(1)].into(),
         retention: Default::default(),
     };

@@ -25,7 +25,7 @@ fn a_record_and_its_effect_are_stored_together_and_once() {
             ..rename(id, 1)
         };
         table.apply(
-            &mut state,
+            &mut crate::index::Draft::new(&mut state, None),
             OperationChange::new(operation, Some(Effect::of(branch(name, timeline, 1, lsn)))),
         )
     };

@@ -4,6 +4,7 @@ use lakebed_lake_spec::{CopySpec, ExportSpec, Format};
 use lakebed_types::{Lsn, NodeId};
 
 use super::*;
+use crate::State;
 use crate::endpoint::EndpointChange;
 use crate::fixture::*;
 use crate::retention::Retention;

@@ -1,6 +1,7 @@
 use lakebed_types::PgVersion;
 
 use super::*;
+use crate::State;
 use crate::entry::LogEntry;
 use crate::fixture::*;
 use crate::recovery::{aftermath, end_at};

@@ -82,9 +82,9 @@ fn records_wait_for_a_tenant_that_is_left_out_and_end_with_it() {
     let mut state = after(&[CREATE]);
     let before = stored(&state);
     leave_out(&mut state, &[tenant_id(1)].into());
-    settle(&mut state);
+    settle(&mut Draft::new(&mut state, None));
     assert_eq!(stored(&state), before);
     state.leases.remove(&left_out_lease(tenant_id(1)));
-    settle(&mut state);
+    settle(&mut Draft::new(&mut state, None));
     assert_eq!(stored(&state), serde_json::json!({}));
 }

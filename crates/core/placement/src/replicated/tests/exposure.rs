@@ -62,7 +62,7 @@ fn exposure_outlasts_ownership_and_ancestry() {
             name: name("b4"),
         },
     );
-    let detached = whole.state.timeline_mut(tenant, timeline_id(4)).unwrap();
+    let detached = crate::fixture::timeline_mut(&mut whole.state, tenant, timeline_id(4));
     (detached.parent, detached.detaching) = (None, false);
     assert_eq!(exposures(&whole), "-ttt-");
     for (branch, expected) in [("b5", "-ttt-"), ("b3", "-tat-"), ("b2", "-aat-")] {

@@ -188,7 +188,7 @@ fn the_other_tables_keep_their_bytes() {
     ] {
         apply(&mut whole, TableChange::Ancestry(tenant, old, change));
     }
-    whole.state.timeline_mut(tenant, dev).unwrap().expires_unix_micros = Some(50);
+    crate::fixture::timeline_mut(&mut whole.state, tenant, dev).expires_unix_micros = Some(50);
     for change in [
         ExpiryChange::Announce,
         ExpiryChange::Cancel,
