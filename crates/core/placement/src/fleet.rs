@@ -36,7 +36,7 @@ pub(crate) struct Spread {
 
 impl Fleet {
     pub fn new(state: &State, conditions: &Conditions, role: NodeRole) -> Fleet {
-        let (mut zones, loads) = (BTreeMap::new(), state.loads());
+        let (mut zones, loads) = (BTreeMap::new(), state.loads_of(role == NodeRole::Safekeeper));
         let mut slots = Vec::new();
         for (&id, node) in state.nodes.iter().filter(|(_, node)| node.role == role) {
             let next = zones.len();

@@ -52,7 +52,7 @@ fn commands(
 ) -> Vec<Command> {
     let mut commands = shards::plan(state, observed, conditions, automatic, extra);
     commands.extend(safekeepers::plan(state, conditions, automatic));
-    let loads = state.loads();
+    let loads = std::cell::LazyCell::new(|| state.loads());
     for (&node, known) in &state.nodes {
         // A running node would register again as a new one.
         let stopped = known.evacuation == Some(Evacuation::Decommission) && conditions.of(node).is_down();
@@ -96,6 +96,13 @@ pub fn relieve(
 
 /// Whether more than half of the nodes that hold data are down, not counting those that an operator has given up.
 pub fn is_suspended(state: &State, conditions: &Conditions) -> bool {
+    if !state
+        .nodes
+        .keys()
+        .any(|node| conditions.of(*node).is_down() && !state.is_draining(*node))
+    {
+        return false;
+    }
     let holders = state
         .loads()
         .into_iter()

@@ -556,11 +556,15 @@ impl State {
 
     /// Shards of each pageserver and timelines of each safekeeper, including those that it has yet to delete.
     pub fn loads(&self) -> BTreeMap<NodeId, usize> {
+        self.loads_of(true)
+    }
+
+    pub(crate) fn loads_of(&self, with_timelines: bool) -> BTreeMap<NodeId, usize> {
         let mut loads: BTreeMap<NodeId, usize> = self.nodes.keys().map(|node| (*node, 0)).collect();
         for tenant in self.tenants.values() {
             let mut count = |node: &NodeId| *loads.entry(*node).or_default() += 1;
             tenant.all_shards().for_each(|(_, placed)| count(&placed.node));
-            for timeline in tenant.timelines.values() {
+            for timeline in tenant.timelines.values().take_while(|_| with_timelines) {
                 // Few are changing, and the others need no allocation.
                 match timeline.is_changing() || !timeline.leaving.is_empty() {
                     true => timeline.keepers().union(&timeline.leaving).for_each(&mut count),

@@ -46,9 +46,12 @@ fn rules_of<'a>(state: &'a State, tenant: TenantId) -> impl Iterator<Item = (Bra
 }
 
 fn rules(state: &State) -> impl Iterator<Item = (BranchRef, Period, Rule)> {
-    let has_any = state.has_schedules();
-    let all = state.tenants.keys().filter(move |_| has_any);
-    all.flat_map(|id| rules_of(state, *id))
+    let scheduled = state.scheduled_timelines();
+    let has_any = move |tenant: &Tenant| {
+        !scheduled.is_empty() && tenant.timelines.keys().any(|id| scheduled.contains(id))
+    };
+    let all = state.tenants.iter().filter(move |(_, tenant)| has_any(tenant));
+    all.flat_map(|(id, _)| rules_of(state, *id))
 }
 
 /// Whether a tenant has a snapshot to take or to delete. That changes only with the tenant and the date.

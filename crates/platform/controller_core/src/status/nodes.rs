@@ -249,6 +249,7 @@ impl NodeReports {
 }
 
 fn without_quorum(state: &State, conditions: &Conditions) -> Option<v1::Problem> {
+    state.nodes.keys().find(|node| conditions.of(**node).is_down())?;
     let mut stalled = state.tenants.values().flat_map(|tenant| {
         let has_quorum = |timeline| {
             tenant.timelines[timeline]
