@@ -10,7 +10,8 @@ use lakebed_blobstore::{BlobError, BlobStore};
 use lakebed_control_client::backups;
 use lakebed_control_client::recoveries::{ControlListing, Incumbent};
 use lakebed_controller_core::standing::{SUPERSEDED, foreign_backup, newer_backup};
-use lakebed_placement::{Change, State, StateVersion, TimelineState};
+use lakebed_placement::index::Agenda;
+use lakebed_placement::{Change, StateVersion, Tenant, TimelineState};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::base::controller::Controller;
@@ -104,6 +105,8 @@ struct Opened {
     store: BlobStore,
     incumbent: Incumbent,
     chain: Chain,
+    /// The tenants whose nodes have yet to delete data.
+    deleting: Agenda,
 }
 
 /// Runs while this member leads.
@@ -163,6 +166,7 @@ async fn attempt_backup(
                 store: controller.open_store(address)?,
                 incumbent: Incumbent::default(),
                 chain: Chain::default(),
+                deleting: Agenda::default(),
             },
         };
         let opened = opened.insert(current);
@@ -261,11 +265,11 @@ async fn synchronize(controller: &Controller, opened: &mut Opened) -> anyhow::Re
     }
     // A change after this look causes another attempt.
     let (deletes, exposed_until) = {
-        let state = controller.raft.state();
-        (
-            has_deletions(&state) || !controller.raft.tables().ancestry().untrimmed(&state).is_empty(),
-            state.mask_keys_exposed_until(),
-        )
+        let (state, tables) = (controller.raft.applied(), controller.raft.tables());
+        let deleting = opened.deleting.select(state.parts(), |id, tenant| {
+            has_deletions(tenant) || !tables.ancestry().untrimmed_of(&state, id, tenant).is_empty()
+        });
+        (!deleting.is_empty(), state.mask_keys_exposed_until())
     };
     let (version, pause) = opened
         .chain
@@ -312,13 +316,10 @@ async fn synchronize(controller: &Controller, opened: &mut Opened) -> anyhow::Re
 }
 
 /// Whether nodes have yet to delete data.
-fn has_deletions(state: &State) -> bool {
-    state.tenants.values().any(|tenant| {
-        let mut timelines = tenant.timelines.values();
-        !tenant.former.is_empty()
-            || timelines
-                .any(|timeline| timeline.state == TimelineState::Deleting || !timeline.leaving.is_empty())
-    })
+fn has_deletions(tenant: &Tenant) -> bool {
+    let mut timelines = tenant.timelines.values();
+    !tenant.former.is_empty()
+        || timelines.any(|timeline| timeline.state == TimelineState::Deleting || !timeline.leaving.is_empty())
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use lakebed_placement::entry::LogEntry;
 use lakebed_placement::records::RecordChange;
 use lakebed_placement::records::lake::LakeRecordChange;
 use lakebed_placement::replicated::Replicated;
-use lakebed_placement::{Command, NodeRole, Retention, Stamped};
+use lakebed_placement::{Command, NodeRole, Retention, Stamped, State};
 use lakebed_storage_format::control::{self, ChainError};
 use lakebed_types::{NodeId, TenantId, TimelineId};
 use tempfile::TempDir;
@@ -90,6 +90,7 @@ impl Leader {
             address,
             incumbent: Incumbent::default(),
             chain: Chain::default(),
+            deleting: Default::default(),
         };
         Leader {
             controller,
