@@ -88,6 +88,39 @@ pub async fn read_whole(store: &BlobStore, version: &StateVersion) -> anyhow::Re
     Ok(whole)
 }
 
+/// The newest of these backups of one epoch, in order, that can be read. A corrupt whole one is reported to `skip`.
+///
+/// # Errors
+/// As for [`read_whole`]. No earlier backup takes the place of a base or a difference.
+pub async fn read_newest(
+    store: &BlobStore,
+    versions: &[StateVersion],
+    skip: impl Fn(&anyhow::Error),
+) -> anyhow::Result<Option<Replicated>> {
+    for (at, version) in versions.iter().enumerate().rev() {
+        let error = match read_whole(store, version).await {
+            Err(error)
+                if error.is::<ChainError>()
+                    || error.downcast_ref() == Some(&control::BackupError::Corrupt) =>
+            {
+                error
+            }
+            read => return read.map(Some),
+        };
+        // What is left of a torn difference need not show that it was one.
+        let follows_part = match versions[..at].last() {
+            Some(before) => control::is_part(&store.get(&path(before)).await?),
+            None => false,
+        };
+        ensure!(
+            !follows_part && !error.is::<ChainError>(),
+            "{error:#}. If the controllers are running, try again. Otherwise restore that object, or move the backup aside to recover an earlier state"
+        );
+        skip(&error);
+    }
+    Ok(None)
+}
+
 /// Stores an encoded state. A backup is never replaced.
 ///
 /// # Errors

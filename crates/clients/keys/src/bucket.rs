@@ -11,7 +11,6 @@ use lakebed_blobstore::BlobStore;
 use lakebed_control_client::backups;
 use lakebed_crypto::{Access, Keyring};
 use lakebed_placement::State;
-use lakebed_storage_format::control::BackupError;
 use lakebed_types::TenantId;
 
 use crate::{KeyRecord, Providers};
@@ -49,16 +48,9 @@ impl BucketKeys {
     async fn read(store: &BlobStore) -> anyhow::Result<BucketKeys> {
         let (versions, mut keys) = (backups::list(store).await?, BucketKeys::default());
         for epoch in versions.chunk_by(|a, b| (&a.cluster, a.epoch) == (&b.cluster, b.epoch)) {
-            for version in epoch.iter().rev() {
-                match backups::read(store, version).await {
-                    Err(error) if error.downcast_ref() == Some(&BackupError::Corrupt) => {
-                        tracing::warn!("{error:#}; using the one before");
-                    }
-                    state => {
-                        keys.0.extend(BucketKeys::of_state(&state?).0);
-                        break;
-                    }
-                }
+            let skip = |error: &anyhow::Error| tracing::warn!("{error:#}; using the one before");
+            if let Some(whole) = backups::read_newest(store, epoch, skip).await? {
+                keys.0.extend(BucketKeys::of_state(whole.state()).0);
             }
         }
         Ok(keys)

@@ -36,6 +36,8 @@ impl Stamped {
                 RECORD_FORMAT,
                 TABLE_FORMAT,
                 crate::followers::SCOPE_FORMAT,
+                crate::exposure::EXPOSURE_FORMAT,
+                crate::versions::POSTGRES_19_FORMAT,
             ]
             .into_iter()
             .find(|format| state.starts_with(&format!("[{format},")))

@@ -104,6 +104,11 @@ impl Row {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Owners(BTreeMap<TenantId, BTreeMap<Name, Row>>);
 
+fn is_valid(state: &State, token: &str) -> bool {
+    let issued = state.cluster.as_ref().and_then(|it| it.tokens.issued.get(token));
+    issued.is_some_and(|token| !token.revoked)
+}
+
 impl Owners {
     fn row(&self, tenant: TenantId, owner: &Name) -> Option<&Row> {
         self.0.get(&tenant)?.get(owner)
@@ -294,12 +299,17 @@ impl Owners {
         }
     }
 
+    /// The tenants in which an owner's token is no longer valid.
+    pub(crate) fn with_lost_tokens(&self, state: &State) -> Vec<TenantId> {
+        let has_lost = |row: &Row| !row.tokens.iter().all(|id| is_valid(state, id));
+        let tenants = self.0.iter().filter(|(_, rows)| rows.values().any(has_lost));
+        tenants.map(|(id, _)| *id).collect()
+    }
+
     pub(crate) fn settle(&mut self, state: &State, scope: &Scope) {
-        let issued = |id: &String| state.cluster.as_ref()?.tokens.issued.get(id);
         scope.retain_tenants(&mut self.0, |tenant, rows| {
             rows.retain(|_, row| {
-                row.tokens
-                    .retain(|id| issued(id).is_some_and(|token| !token.revoked));
+                row.tokens.retain(|id| is_valid(state, id));
                 row.timelines
                     .retain(|id| state.timeline(*tenant, *id).is_some_and(|it| !it.protected));
                 row.is_needed() || state.timeline(*tenant, row.terms.parent).is_some()

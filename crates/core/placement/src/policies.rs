@@ -61,6 +61,14 @@ impl PolicyChange {
         }
     }
 
+    /// Whether it creates an endpoint or further readers.
+    pub fn adds_endpoints(&self) -> bool {
+        matches!(self.endpoint, EndpointChange::Create { .. })
+            || self
+                .before
+                .is_some_and(|(_, before)| before.readers < self.policy.readers)
+    }
+
     pub(crate) fn has_standby(&self) -> bool {
         self.policy.standby || self.before.is_some_and(|(_, before)| before.standby)
     }

@@ -144,7 +144,7 @@ impl<E> Scheduler<E> {
     /// Starts those of the planned steps that may start now.
     pub fn start(&mut self, planned: Vec<Intent>, now: Duration) -> Vec<Step> {
         self.replace(None, planned, now);
-        self.start_due(now)
+        self.start_due(now, |_| false)
     }
 
     /// Steps that stay in the plan keep their turn.
@@ -184,14 +184,16 @@ impl<E> Scheduler<E> {
         queue.is_some_and(|queue| queue.remove(&place).is_some())
     }
 
-    /// Starts the steps whose turn has come. The tenants of those that have ended must have been planned again.
-    pub fn start_due(&mut self, now: Duration) -> Vec<Step> {
+    /// Starts the steps whose turn has come.
+    fn start_due(&mut self, now: Duration, is_outdated: impl Fn(TenantId) -> bool) -> Vec<Step> {
         let mut started = BTreeMap::new();
         for (node, queue) in &self.queues {
             for (place, (owner, position)) in queue.range(..=(now, u64::MAX)) {
                 if self.lanes.is_full(*node) {
                     break;
-                } else if self.lanes.take(&self.plans[owner].steps[*position].0) {
+                } else if !owner.is_some_and(&is_outdated)
+                    && self.lanes.take(&self.plans[owner].steps[*position].0)
+                {
                     started.insert(*place, (*owner, *position));
                 }
             }

@@ -409,6 +409,13 @@ impl Tables {
             if let Some(pending) = pending.filter(|_| self.is_enabled()) {
                 self.rows.history.record(state, pending);
             }
+            if let Some(Command::Change(Change::Token(_))) = command_of(entry) {
+                self.rows
+                    .owners
+                    .with_lost_tokens(state)
+                    .into_iter()
+                    .for_each(|id| state.touch(id));
+            }
             let scope = state.scope();
             if self.format >= EXPOSURE_FORMAT {
                 let others = (&self.rows.owners, &self.rows.ancestry);

@@ -10,7 +10,6 @@ use lakebed_control_client::recoveries::ControlListing;
 use lakebed_placement::recovery::aftermath;
 use lakebed_placement::replicated::{Replicated, Tables};
 use lakebed_placement::{State, StateVersion};
-use lakebed_storage_format::control::{self, BackupError, ChainError};
 use lakebed_storage_format::recovery::{Record, Scope, claim_path};
 use lakebed_types::{Epoch, Lsn, TenantId, TimelineId};
 
@@ -248,23 +247,8 @@ fn decode_whole(state: &str) -> anyhow::Result<Replicated> {
 }
 
 async fn newest_readable(store: &BlobStore, versions: &[StateVersion]) -> anyhow::Result<Option<Replicated>> {
-    for (at, version) in versions.iter().enumerate().rev() {
-        let error = match backups::read_whole(store, version).await {
-            Err(error) if error.is::<ChainError>() || error.downcast_ref() == Some(&BackupError::Corrupt) => {
-                error
-            }
-            read => return read.map(Some),
-        };
-        // What is left of a torn difference need not show that it was one.
-        let follows_part = match versions[..at].last() {
-            Some(before) => control::is_part(&store.get(&backups::path(before)).await?),
-            None => false,
-        };
-        ensure!(
-            !follows_part && !error.is::<ChainError>(),
-            "{error:#}. If the controllers are running, try again. Otherwise restore that object, or move the backup aside to recover an earlier state"
-        );
-        eprintln!("warning: {error:#}; using the one before, which lacks the last changes");
-    }
-    Ok(None)
+    let skip = |error: &anyhow::Error| {
+        eprintln!("warning: {error:#}; using the one before, which lacks the last changes")
+    };
+    backups::read_newest(store, versions, skip).await
 }

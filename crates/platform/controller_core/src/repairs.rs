@@ -25,7 +25,7 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// Whether [`weighted_repair`] or a rebalance may have commands. If so, plan a round and [`record`](Self::record) it.
+    /// Whether [`weighted_repair`] or a rebalance may have commands. If so, [`begin`](Self::begin) a round.
     pub fn is_due(
         &mut self,
         (state, index): (&State, &Index),
@@ -40,14 +40,17 @@ impl Watch {
             || !changed.is_empty() && is_needed(state, &changed, observed, conditions, is_automatic)
     }
 
-    /// Notes a round.
-    pub fn record(&mut self, round: &Repairs, state: &State, observed: &Observed, conditions: &Conditions) {
+    /// Notes what a round is about to see. `observed` must not change before the round is planned.
+    pub fn begin(&mut self, state: &State, observed: &Observed, conditions: &Conditions) {
         let mut tenants = state.tenants.iter();
-        let is_calm = round.is_empty()
-            && !round.has_postponed
-            && !is_suspended(state, conditions)
+        let is_calm = !is_suspended(state, conditions)
             && !tenants.any(|(id, tenant)| is_in_motion(*id, tenant, observed, conditions));
         self.calm = is_calm.then(|| (state.nodes.clone(), conditions.clone()));
+    }
+
+    /// Notes what it has found.
+    pub fn end(&mut self, round: &Repairs) {
+        self.calm.take_if(|_| !round.is_empty() || round.has_postponed);
     }
 }
 

@@ -615,6 +615,8 @@ impl Node {
     /// Waits for all tasks to end, after the shutdown token was cancelled, and stores what is in memory.
     /// Does not wait for an outage of object storage to end.
     pub async fn close(&self) {
+        // Also first, because a stop that takes too long is cut off.
+        self.attachments.close().await;
         tokio::select! {
             () = self.flush_after_tasks() => {}
             () = self.outage() => {

@@ -142,9 +142,11 @@ impl Owner {
         let mut maintenance: Option<Maintenance> = None;
         // Set from the arrival of `Elected` until its effects are durable.
         let mut barrier = false;
-        let mut draining = false;
+        let (mut draining, mut is_closed) = (false, false);
         let mut cancelled = std::pin::pin!(shutdown.cancelled());
         loop {
+            // No sender waits for these two, so they may have arrived just before the queues were closed.
+            draining |= is_closed && self.inbox.retention.is_empty() && self.inbox.maintenance.is_empty();
             let queued = self.driver.queued_operations();
             let idle = queued == 0 && !self.disk.is_busy();
             if idle && elected.is_none() {
@@ -198,11 +200,10 @@ impl Owner {
                     None => return Ok(Exit::Connected(stream)),
                 },
                 Some(_) = async { self.streams.as_mut()?.join_next().await } => {}
-                request = inbox.requests.recv(), if accepting => match request {
+                request = inbox.requests.recv(), if accepting && !is_closed => match request {
                     Some(next) if matches!(next.request, Request::Elected { .. }) => (elected, barrier) = (Some(next), true),
                     Some(next) => driver.request(next).await?,
-                    // No sender waits for these two, so they may have arrived just before the queues were closed.
-                    None => draining = inbox.retention.is_empty() && inbox.maintenance.is_empty(),
+                    None => is_closed = true,
                 },
             }
         }

@@ -415,6 +415,12 @@ impl Safekeeper {
         self.timelines.write().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// What a timeline has published. It stays parked.
+    pub(crate) fn view(&self, name: Name) -> crate::view::View {
+        let view = self.read().all.get(&name).map(|it| it.view().borrow().clone());
+        view.unwrap_or_default()
+    }
+
     /// A timeline, working or stopped.
     pub(crate) fn timeline(&self, name: Name) -> Result<Arc<Timeline>, Status> {
         let found = self.write().get(name, &self.metrics);

@@ -20,8 +20,8 @@ use tokio::time::sleep;
 use tonic::Status;
 
 use crate::Mutant;
-use crate::scale::lean::Unopposed;
 use crate::rules::Rule;
+use crate::scale::lean::Unopposed;
 use crate::sickness::LEADER;
 use crate::site::{Site, site};
 use crate::timelines::{self, ANY_TERM, Writer};

@@ -57,7 +57,14 @@ impl Owners {
                     let now = store.list(control::DIRECTORY).await?;
                     let mut now = now.iter().filter_map(|path| control::parse_path(path));
                     let is_newest = !now.any(|it| it.0 == cluster && it > (cluster, epoch, revision));
-                    findings.extend(finding.filter(|_| is_newest));
+                    // What is left of a torn difference need not show that it was one.
+                    let before = older.last().filter(|it| it.1 == epoch);
+                    let follows_part = match before.filter(|_| is_newest) {
+                        Some(it) => control::is_part(&store.get(&control::path(cluster, epoch, it.2)).await?),
+                        None => false,
+                    };
+                    let torn = follows_part.then(|| broken(Kind::Damaged, path));
+                    findings.extend(finding.or(torn).filter(|_| is_newest));
                     return Ok(Owners::default());
                 }
             };
@@ -127,14 +134,18 @@ pub(crate) async fn read_state(
             object => (object?, Kind::Damaged),
         };
         if let Err(error) = chain.push(&object) {
-            let what = "the controllers' newest backup needs it, so no recovery is possible".to_owned();
             let is_broken = matches!(error, ChainError::Broken(_));
-            return Ok(Err(is_broken.then_some(Finding { kind, path, what })));
+            return Ok(Err(is_broken.then(|| broken(kind, path))));
         }
     }
     let state = Replicated::replay(chain.records()).map(|whole| whole.into_parts().0);
     let is_named = |state: &State| state.version().is_none_or(|it| it.revision == revision);
     Ok(state.ok().filter(is_named).ok_or(None))
+}
+
+fn broken(kind: Kind, path: String) -> Finding {
+    let what = "the controllers' newest backup needs it, so no recovery is possible".to_owned();
+    Finding { kind, path, what }
 }
 
 fn timelines(state: &State) -> impl Iterator<Item = TimelineId> {

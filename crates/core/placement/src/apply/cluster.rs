@@ -44,9 +44,6 @@ impl Draft<'_> {
     }
 
     pub(super) fn change(&mut self, change: Change) -> Applied {
-        if matches!(change, Change::Token(_)) {
-            self.touch_all();
-        }
         let now = self.clock_unix_micros;
         let cluster = self.cluster_mut().ok_or(Rejection::UpgradeIncomplete)?;
         match change {

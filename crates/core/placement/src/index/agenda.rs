@@ -1,6 +1,6 @@
 //! The tenants that one loop has to look at: those that have changed since it last did, and those that it has put off.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use lakebed_types::TenantId;
 
@@ -12,20 +12,29 @@ use crate::{State, Tenant};
 pub struct Agenda {
     /// The serial number of the last change that it has taken.
     seen: u64,
+    /// The tenants that are due. Each keeps its turn when it changes again, so none starves.
+    line: VecDeque<TenantId>,
+    in_line: BTreeSet<TenantId>,
+    /// Those that are due later.
     times: BTreeMap<TenantId, i64>,
     queue: BTreeSet<(i64, TenantId)>,
 }
 
 impl Agenda {
-    /// Takes at most `limit` tenants: first those that are due, then those that have changed. Some may have been purged.
+    /// Takes the first `limit` tenants that have changed or are due. Some may have been purged.
     pub fn take(&mut self, index: &Index, now: i64, limit: usize) -> BTreeSet<TenantId> {
-        let due = self.queue.iter().take_while(|(at, _)| *at <= now);
-        let mut taken = BTreeSet::from_iter(due.take(limit).map(|(_, id)| *id));
-        for (serial, id) in index.changes.range(self.seen + 1..).take(limit - taken.len()) {
-            self.seen = *serial;
-            taken.insert(*id);
+        let changes = index
+            .changes
+            .range(std::mem::replace(&mut self.seen, index.serial) + 1..);
+        changes.for_each(|(_, id)| self.add(*id));
+        while let Some(&(at, id)) = self.queue.first().filter(|(at, _)| *at <= now) {
+            self.queue.remove(&(at, id));
+            self.times.remove(&id);
+            self.add(id);
         }
+        let taken = BTreeSet::from_iter(self.line.drain(..limit.min(self.line.len())));
         for id in &taken {
+            self.in_line.remove(id);
             self.times.remove(id).map(|at| self.queue.remove(&(at, *id)));
         }
         taken
@@ -41,14 +50,21 @@ impl Agenda {
 
     /// Makes a tenant due at once.
     pub fn add(&mut self, id: TenantId) {
-        self.add_at(id, i64::MIN);
+        if self.in_line.insert(id) {
+            self.line.push_back(id);
+        }
+    }
+
+    /// Whether the last [`take`](Self::take) has left this tenant waiting.
+    pub fn is_due(&self, id: TenantId) -> bool {
+        self.in_line.contains(&id)
     }
 
     /// When the next tenant is due. A change is due at once.
     pub fn next(&self, index: &Index) -> Option<i64> {
-        match index.changes.range(self.seen + 1..).next() {
-            Some(_) => Some(i64::MIN),
-            None => self.queue.first().map(|(at, _)| *at),
+        match self.line.is_empty() && self.seen == index.serial {
+            true => self.queue.first().map(|(at, _)| *at),
+            false => Some(i64::MIN),
         }
     }
 

@@ -110,7 +110,6 @@ impl<'a> Draft<'a> {
         };
     }
 
-    /// Not for tokens, on which the rows of owners depend.
     pub fn cluster_mut(&mut self) -> Option<&mut Cluster> {
         self.state.cluster.as_mut()
     }

@@ -77,3 +77,55 @@ fn drains_are_found_around_the_records_of_timelines() {
     assert_eq!(Vec::from_iter(drains::all(&state).map(|it| it.0)), agents);
     assert!(!drains::is_possible(&"lakebed.origin.a".parse().unwrap()));
 }
+
+#[test]
+fn neither_changes_of_all_tenants_nor_overdue_ones_starve_a_tenant() {
+    let state = three_tenants();
+    for is_overdue in [false, true] {
+        let (mut index, mut agenda, mut seen) = (Index::of(&state), Agenda::default(), BTreeSet::new());
+        for now in 0..3 {
+            for id in agenda.take(&index, now, 1) {
+                seen.insert(id);
+                match is_overdue {
+                    true => agenda.add_at(id, now),
+                    false => index.replace(&state),
+                }
+            }
+        }
+        assert_eq!(seen.len(), 3);
+    }
+}
+
+#[test]
+fn a_branch_with_readers_is_left_alone_by_other_tenants() {
+    let mut state = three_tenants();
+    let (mut index, mut agenda, mut tables) = (Index::of(&state), Agenda::default(), Tables::default());
+    let policy = crate::policies::Policy {
+        readers: 2,
+        ..Default::default()
+    };
+    let change = crate::policies::PolicyChange::of(state.endpoints().next().unwrap(), policy);
+    let mut entries = vec![LogEntry::Tables {
+        at_unix_micros: 0,
+        change: crate::replicated::TableChange::Policy(change.into()),
+    }];
+    for protected in [true, false, true] {
+        let (tenant, branch) = (tenant_id(2), None);
+        let command = crate::Change::Protect {
+            tenant,
+            branch,
+            protected,
+        }
+        .into();
+        entries.push(LogEntry::Command(Box::new(Stamped {
+            at_unix_micros: 0,
+            command,
+        })));
+    }
+    let mut changed = BTreeSet::new();
+    for entry in &entries {
+        tables.apply_indexed(&mut state, &mut index, entry).unwrap();
+        changed = agenda.take(&index, 0, 9);
+    }
+    assert_eq!((state.endpoints().count(), changed), (3, [tenant_id(2)].into()));
+}

@@ -156,14 +156,22 @@ fn pass_on_changes(
         policy: row.policy,
     };
     let old = row.group.replace(Box::new(new.clone()));
-    let endpoints = &mut state.timeline_mut(tenant, timeline).ok()?.endpoints;
     for (name, row) in rows.iter_mut().filter(|(_, row)| row.is_reader) {
-        let endpoint = endpoints.get_mut(name)?;
+        let endpoint = state.timeline(tenant, timeline)?.endpoints.get(name)?;
         let mut options = with_access_of(&new.options, endpoint.options());
         if let Some(old) = old.as_deref().filter(|old| **old != new) {
             copy_differences(old, &new, &mut options, &mut row.policy);
         }
-        endpoint.options = stored(options);
+        // A needless write would count as a change, and bring the tenant here again.
+        let options = stored(options);
+        if endpoint.options != options {
+            state
+                .timeline_mut(tenant, timeline)
+                .ok()?
+                .endpoints
+                .get_mut(name)?
+                .options = options;
+        }
     }
     Some(new)
 }

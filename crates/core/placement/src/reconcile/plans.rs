@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use lakebed_types::{NodeId, TenantId};
 
-use super::{Scheduler, due_in, remaining};
+use super::{Scheduler, Step, due_in, remaining};
 use crate::index::{Agenda, Index};
 use crate::{Condition, Conditions, Observed, State};
 
@@ -22,14 +22,14 @@ pub struct Plans {
 }
 
 impl Plans {
-    /// Plans some tenants, and returns how soon to call again. While that is zero, the plan is incomplete and no step may start.
+    /// Plans some tenants. Returns the steps that start, and how soon to call again: at once while the plan is incomplete.
     pub fn update<E>(
         &mut self,
         scheduler: &mut Scheduler<E>,
         (state, index): (&State, &Index),
         (observed, conditions): (&mut Observed, &Conditions),
         (unix_micros, now): (i64, Duration),
-    ) -> Option<Duration> {
+    ) -> (Vec<Step>, Option<Duration>) {
         let nodes = state.nodes.keys().copied();
         let gone = nodes
             .filter(|node| conditions.of(*node) == Condition::Gone)
@@ -55,7 +55,11 @@ impl Plans {
                 count => self.changing.insert(id, count),
             };
         }
-        self.agenda.next(index).map(|at| remaining(at, unix_micros))
+        let started = scheduler.start_due(now, |id| self.agenda.is_due(id));
+        (
+            started,
+            self.agenda.next(index).map(|at| remaining(at, unix_micros)),
+        )
     }
 
     /// How many timelines are changing their safekeepers.

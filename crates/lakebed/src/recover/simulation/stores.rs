@@ -164,7 +164,7 @@ async fn a_lost_or_torn_difference_stops_a_recovery_and_is_found_by_a_scrub() {
         for length in [0, object.len() - 1] {
             store.put(path, object[..length].to_vec().into()).await.unwrap();
             assert!(Backup::find(&store, "the store", None).await.is_err(), "{path}");
-            assert!(finds(path).await || (at, length) == (2, 0));
+            assert!(finds(path).await);
         }
         if at < 2 {
             store.delete(path).await.unwrap();

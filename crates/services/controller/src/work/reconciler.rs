@@ -83,13 +83,10 @@ pub(crate) async fn run(controller: Arc<Controller>) {
 impl Reconciler {
     /// Starts what is due, and returns how soon something else becomes due.
     fn start_steps(&mut self) -> Option<Duration> {
-        let deadline = self.plan();
-        if deadline == Some(Duration::ZERO) {
-            return deadline;
-        }
+        let (started, deadline) = self.plan();
         let now = self.origin.elapsed();
         // The runtime begins with the task that it was given last, and that is to be the first step: shards, which take longest.
-        for step in self.scheduler.start_due(now).into_iter().rev() {
+        for step in started.into_iter().rev() {
             self.spawn(step);
         }
         self.show_waiting();
@@ -127,7 +124,7 @@ impl Reconciler {
         }
     }
 
-    fn plan(&mut self) -> Option<Duration> {
+    fn plan(&mut self) -> (Vec<Step>, Option<Duration>) {
         let controller = &self.controller;
         let raft = controller.raft_status();
         controller.metrics.applied_index.set(gauge(raft.applied));
@@ -136,12 +133,13 @@ impl Reconciler {
         let state = controller.raft.applied();
         let addresses: BTreeSet<&str> = state.nodes.values().map(|node| node.address.as_str()).collect();
         controller.nodes.keep(&addresses);
-        let (now, mut pause) = ((unix_micros(), self.origin.elapsed()), None);
+        let now = (unix_micros(), self.origin.elapsed());
+        let (mut started, mut pause) = (Vec::new(), None);
         // Nobody waits for something to be forgotten.
         controller.observed.send_if_modified(|observed| {
-            pause = self
-                .plans
-                .update(&mut self.scheduler, state.parts(), (observed, &conditions), now);
+            (started, pause) =
+                self.plans
+                    .update(&mut self.scheduler, state.parts(), (observed, &conditions), now);
             false
         });
         if pause != Some(Duration::ZERO) {
@@ -158,7 +156,7 @@ impl Reconciler {
         metrics.tenants.set(gauge(state.tenants.len()));
         metrics.timelines.set(gauge(state.index.timelines()));
         metrics.safekeepers_changing.set(gauge(self.plans.changing()));
-        pause
+        (started, pause)
     }
 
     fn finish(&mut self, finished: Result<(Step, Completion<CallError>), JoinError>) {

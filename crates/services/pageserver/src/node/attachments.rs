@@ -97,6 +97,8 @@ pub(super) struct AttachmentFile {
     scheduled: AtomicBool,
     /// Spares the changes of a short list the wait for `journal`.
     is_long: AtomicBool,
+    /// A change is in neither the list nor the journal, so no entry may follow.
+    is_behind: AtomicBool,
     /// Held from the snapshot to the rename, so that an older snapshot cannot replace a newer one.
     journal: Mutex<Journal>,
 }
@@ -108,6 +110,7 @@ impl AttachmentFile {
             table: table.clone(),
             scheduled: AtomicBool::new(false),
             is_long: AtomicBool::new(false),
+            is_behind: AtomicBool::new(false),
             journal: Mutex::default(),
         })
     }
@@ -148,11 +151,16 @@ impl AttachmentFile {
     pub async fn append(self: &Arc<Self>, key: ShardKey, changed: Vec<TimelineId>, sync: bool) -> bool {
         let file = self.clone();
         let appended = blocking(move || file.write_entry(key, changed, sync));
-        self.is_long.load(Ordering::Relaxed) && matches!(appended.await, Ok(Ok(true)))
+        let is_saved = self.is_long.load(Ordering::Relaxed) && matches!(appended.await, Ok(Ok(true)));
+        self.is_behind.fetch_or(!is_saved, Ordering::SeqCst);
+        is_saved
     }
 
     fn write_entry(&self, key: ShardKey, changed: Vec<TimelineId>, sync: bool) -> io::Result<bool> {
         let mut journal = self.journal.lock().unwrap_or_else(PoisonError::into_inner);
+        if self.is_behind.load(Ordering::SeqCst) {
+            return Ok(false);
+        }
         if journal.bytes >= journal.limit || changed.is_empty() && !sync {
             return Ok(journal.bytes < journal.limit);
         }
@@ -188,6 +196,7 @@ impl AttachmentFile {
     fn write(&self) -> Result<(), NodeError> {
         let mut journal = self.journal.lock().unwrap_or_else(PoisonError::into_inner);
         self.scheduled.store(false, Ordering::Relaxed);
+        self.is_behind.store(false, Ordering::SeqCst);
         journal.limit = 0;
         let path = &self.path;
         let failed = |source| NodeError::Local {
@@ -223,7 +232,11 @@ impl AttachmentFile {
         });
         let journal = std::fs::read(path.with_file_name(JOURNAL)).unwrap_or_default();
         match journal.strip_prefix(&heading(crc32c::crc32c(&bytes))[..]) {
-            Some(entries) => replay(list, entries),
+            Some(entries) => {
+                // It must be merged at the stop, even if this process adds nothing.
+                self.journal.lock().unwrap_or_else(PoisonError::into_inner).bytes = entries.len();
+                replay(list, entries)
+            }
             None => list,
         }
     }

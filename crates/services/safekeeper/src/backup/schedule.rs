@@ -141,10 +141,7 @@ impl Schedule {
         self.active.extend(changed.into_iter().map(|name| (name, true)));
         let (mut total, mut largest, waited) = (0, 0, std::mem::take(&mut self.waiting));
         for (name, changed) in std::mem::take(&mut self.active) {
-            let view = safekeeper
-                .timeline(name)
-                .map(|timeline| timeline.view().borrow().clone());
-            let view = view.unwrap_or_default();
+            let view = safekeeper.view(name);
             total += lag(&view);
             largest = largest.max(lag(&view));
             if lag(&view) > 0 {

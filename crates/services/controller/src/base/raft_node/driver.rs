@@ -17,7 +17,7 @@ use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use raft::{Config, RawNode, SnapshotStatus, StateRole, Storage};
 use tokio::sync::oneshot;
 
-use super::journal::{log_allowance, needs_snapshot};
+use super::journal::{LARGE_STATE_BYTES, log_allowance, may_drop_keys, needs_snapshot};
 use super::machine::StateMachine;
 use super::storage::{DurableLog, first_snapshot};
 use super::{
@@ -35,6 +35,8 @@ const MAX_INPUTS_A_TURN: usize = 256;
 const MAX_MESSAGE_BYTES: u64 = 1 << 20;
 
 const HEARTBEAT_TICKS: usize = 2;
+/// How long the snapshot of a large state keeps a dropped key: ten minutes by default.
+const KEY_TICKS: u32 = 6000;
 
 pub(super) enum Input {
     Propose {
@@ -80,6 +82,8 @@ pub(super) struct Driver {
     admitted: bool,
     /// The last snapshot lacks a new member, which must find itself there, or an entry [asks for one](needs_snapshot).
     needs_snapshot: bool,
+    /// When the snapshot is replaced because it may have dropped keys.
+    keys_expire: Option<Instant>,
     applied: u64,
     /// Tells this process's proposals and reads from those of former ones.
     session: u64,
@@ -128,6 +132,7 @@ impl Driver {
             raw: RawNode::new(&raft_config, storage, &slog_bridge::logger())?,
             admitted: false,
             needs_snapshot: false,
+            keys_expire: None,
             inputs,
             outgoing,
             machine,
@@ -457,6 +462,12 @@ impl Driver {
                         let decoded = LogEntry::decode(&entry.data)
                             .map_err(|source| RaftError::Decode { index, source })?;
                         self.needs_snapshot |= needs_snapshot(&decoded);
+                        if may_drop_keys(&decoded)
+                            && self.raw.store().last_snapshot().data.len() >= LARGE_STATE_BYTES
+                        {
+                            self.keys_expire
+                                .get_or_insert(Instant::now() + self.tick * KEY_TICKS);
+                        }
                         self.machine.apply(&decoded, entry.data.clone())
                     }
                 };
@@ -485,9 +496,11 @@ impl Driver {
         let (store, bytes) = (self.raw.store(), self.raw.store().log_bytes());
         let is_due = self.applied + 1 >= store.first_index()? + self.snapshot_every_entries
             && bytes >= log_allowance(store.last_snapshot().data.len()) as u64;
-        if !std::mem::take(&mut self.needs_snapshot) && !is_due {
+        let has_old_keys = self.keys_expire.is_some_and(|at| at <= Instant::now());
+        if !std::mem::take(&mut self.needs_snapshot) && !is_due && !has_old_keys {
             return Ok(());
         }
+        self.keys_expire = None;
         let conf = self.raw.raft.prs().conf().to_conf_state();
         let mut snapshot = store.make_snapshot(self.applied, conf, Vec::new())?;
         (_, snapshot.data) = self.machine.encode()?;

@@ -2,8 +2,9 @@
 //! Raft log keeps in memory anyway. The snapshot also measures the state against its limit.
 
 use bytes::Bytes;
+use lakebed_placement::encryption::EncryptionChange;
 use lakebed_placement::endpoint::EndpointChange;
-use lakebed_placement::entry::LogEntry;
+use lakebed_placement::entry::{LogEntry, UpgradeStep};
 use lakebed_placement::followers::FollowerChange;
 use lakebed_placement::records::RecordChange;
 use lakebed_placement::replicated::{Recall, TableChange};
@@ -63,6 +64,14 @@ pub(super) fn needs_snapshot(entry: &LogEntry) -> bool {
     entry.removes_secret() || matches!(entry, LogEntry::Command(it) if is_recovery(&it.command))
 }
 
+/// Whether the state may drop a tenant's keys, which the snapshot and thus the newest backup would keep.
+pub(super) fn may_drop_keys(entry: &LogEntry) -> bool {
+    matches!(entry, LogEntry::Command(it) if matches!(
+        it.command,
+        Command::TenantDeleted { .. } | Command::Change(Change::Encryption(EncryptionChange::Rotate { .. }))
+    ))
+}
+
 /// The bytes of log that pay for the next snapshot. They shrink towards the limit, so that the state is measured before it is far beyond.
 pub(super) fn log_allowance(snapshot_bytes: usize) -> usize {
     match snapshot_bytes {
@@ -83,6 +92,7 @@ fn grows(entry: &LogEntry) -> bool {
                 true
             }
             Command::Change(Change::Tagged { command, .. }) => adds(command),
+            Command::Change(Change::Encryption(EncryptionChange::Create { .. })) => true,
             Command::Change(Change::ResetBranch { .. } | Change::Endpoint(EndpointChange::Create { .. })) => {
                 true
             }
@@ -91,9 +101,11 @@ fn grows(entry: &LogEntry) -> bool {
     }
     match entry {
         LogEntry::Command(stamped) => adds(&stamped.command),
+        LogEntry::Upgrade { step, .. } => matches!(step, UpgradeStep::Begin { .. }),
         LogEntry::Records { change, .. } => matches!(change, RecordChange::Snapshot(..)),
         LogEntry::Tables { change, .. } => match change {
             TableChange::Branch(_) | TableChange::Follower(FollowerChange::Create(..)) => true,
+            TableChange::Policy(change) => change.adds_endpoints(),
             TableChange::PastLimit(recall) => matches!(**recall, Recall::Branch(_)),
             TableChange::Operation(change) => {
                 change.effect.clone().is_some_and(|it| grows(&it.into_entry(0)))

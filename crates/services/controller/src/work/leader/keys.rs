@@ -105,8 +105,19 @@ async fn distribute(controller: &Controller) {
     // The tenants without plaintext in the previous round. One round is not enough: a node that counts late may have
     // uploaded plaintext after another one counted.
     let mut clean = BTreeMap::new();
-    let mut agenda = Agenda::default();
+    let (mut agenda, mut nodes) = (Agenda::default(), Vec::new());
     for round in 0.. {
+        // A node that returns may have missed a rotation.
+        let running = controller.decide(|core, state| {
+            let running = state
+                .nodes
+                .keys()
+                .filter(|id| !core.nodes.condition(**id).is_down());
+            Vec::from_iter(running.copied())
+        });
+        if std::mem::replace(&mut nodes, running) != nodes {
+            agenda = Agenda::default();
+        }
         let due = agenda.take(&controller.raft.applied().index, round, usize::MAX);
         let (mut requests, mut layouts) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::new());
         {

@@ -102,6 +102,7 @@ fn plan(controller: &Controller, watch: &mut Watch, conditions: &Conditions, new
         });
         return Repairs::default();
     }
+    watch.begin(&state, &observed, conditions);
     let repairs = Repairs::plan(
         &loads,
         || controller.core(),
@@ -110,7 +111,7 @@ fn plan(controller: &Controller, watch: &mut Watch, conditions: &Conditions, new
         conditions,
         is_automatic,
     );
-    watch.record(&repairs, &state, &controller.observed.borrow(), conditions);
+    watch.end(&repairs);
     repairs
 }
 
