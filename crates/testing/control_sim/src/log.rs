@@ -116,11 +116,13 @@ impl Log {
         }
     }
 
+    #[cfg(test)]
     pub fn apply(&mut self, command: Command) -> Checked<bool> {
         self.append(self.stamp(command))
     }
 
     /// Returns false if the entry was rejected.
+    #[cfg(test)]
     pub fn append(&mut self, entry: LogEntry) -> Checked<bool> {
         Ok(self.commit(&entry)?.is_ok())
     }

@@ -21,9 +21,9 @@ use aged::{BRANCHES, TENANTS};
 use cost::{COLUMNS, Cost};
 
 /// Requests of each kind.
-const SAMPLES: usize = 10;
-/// Between requests, so that the loops that react to a change do so for each.
-const PAUSE_SECONDS: u64 = 2;
+const SAMPLES: usize = 20;
+/// Between requests, so that the loops that react to a change do so for each. All samples take a minute, like the idle one.
+const PAUSE_SECONDS: u64 = 3;
 /// The default of the HTTP API.
 const PAGE_SIZE: u32 = 100;
 
@@ -31,7 +31,7 @@ type Rows = Vec<(&'static str, Cost)>;
 
 struct Run {
     branches: usize,
-    /// One request of each kind, and an idle minute.
+    /// One request of each kind, and an idle minute. A request's processor time is what it adds to idleness.
     steady: Rows,
     others: Rows,
     /// Of the leader.
@@ -96,6 +96,8 @@ async fn sample(name: &'static str, mut request: impl AsyncFnMut(usize)) -> (&'s
 async fn requests(copies: usize) -> Rows {
     let tenant = |number| aged::tenant_name(number % TENANTS, number * copies / SAMPLES);
     let branch = |number| format!("new{number}");
+    // A leader reads the branches' platforms once, at the first start of a compute.
+    lean::visit(&aged::create(&tenant(0), "first", 0).await).await;
     let mut endpoints = Vec::new();
     let create = async |it| endpoints.push(aged::create(&tenant(it), &branch(it), 0).await);
     let mut rows = vec![sample("create", create).await];
@@ -119,7 +121,11 @@ async fn requests(copies: usize) -> Rows {
     cost::label("idle minute");
     let began = Cost::now();
     wait(60).await;
-    rows.push(("idle minute", Cost::now().since(began, 1)));
+    let idle = Cost::now().since(began, 1);
+    for (_, cost) in &mut rows {
+        cost.processor_millis -= idle.processor_millis / SAMPLES as f64;
+    }
+    rows.push(("idle minute", idle));
     rows
 }
 

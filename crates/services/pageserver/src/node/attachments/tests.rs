@@ -83,6 +83,28 @@ async fn a_change_of_a_long_list_writes_only_itself() {
     assert_eq!(sorted(list), sorted(table.attachments()));
 }
 
+#[tokio::test]
+async fn a_journal_has_no_gap_and_an_inherited_one_is_merged() {
+    let (home, table) = (tempfile::tempdir().unwrap(), Arc::<ShardTable>::default());
+    let file = AttachmentFile::new(home.path(), &table);
+    let add = |specs: &[TimelineSpec]| table.list_unopened(key(1), specs);
+    table.claim(key(1), Generation(1)).unwrap();
+    add(&Vec::from_iter((0..400).map(spec)));
+    file.save().await.unwrap();
+
+    file.is_long.store(false, Ordering::Relaxed);
+    assert!(!file.append(key(1), add(&[spec(400)]), true).await);
+    file.is_long.store(true, Ordering::Relaxed);
+    assert!(!file.append(key(1), add(&[spec(401)]), true).await);
+
+    file.save().await.unwrap();
+    assert!(file.append(key(1), add(&[spec(402)]), true).await);
+    let next = AttachmentFile::new(home.path(), &table);
+    assert_eq!(next.load()[0].timelines.len(), 403);
+    next.close().await;
+    assert!(!home.path().join(JOURNAL).exists());
+}
+
 #[test]
 fn a_journal_of_version_1_is_read() {
     let home = tempfile::tempdir().unwrap();

@@ -75,7 +75,7 @@ struct Leader {
 impl Leader {
     async fn start(home: TempDir, changes: u64) -> Leader {
         let mut config = ControllerConfig::new(1, home.path().join("c"), "127.0.0.1:0".parse().unwrap());
-        config.snapshot_every_entries = 5;
+        (config.snapshot_every_entries, config.raft_tick_ms) = (5, 1);
         let controller = Controller::open(config).unwrap();
         controller.raft.flush(WAIT).await.ok();
         controller
@@ -228,6 +228,41 @@ async fn a_lost_base_is_an_error_until_the_leader_replaces_it() {
     assert!(leader.read().await.unwrap_err().is::<ChainError>());
     leader.back_up().await;
     leader.assert_recoverable().await;
+}
+
+#[tokio::test]
+async fn no_earlier_backup_stands_in_for_a_torn_difference() {
+    let mut leader = Leader::recovered(700).await;
+    leader.change().await;
+    let difference = leader.change().await;
+    let listed = leader.listed().await;
+    let file = leader.home.path().join("store").join(backups::path(&listed[1]));
+    for length in [0, 5, 20, difference.len() - 1] {
+        std::fs::write(&file, &difference[..length]).unwrap();
+        let read = backups::read_newest(&leader.opened.store, &listed, |_| ()).await;
+        assert!(read.is_err(), "{length} bytes");
+    }
+}
+
+#[tokio::test]
+async fn the_purge_of_a_tenant_leads_to_a_new_base() {
+    let mut leader = Leader::recovered(700).await;
+    leader.change().await;
+    let (before, tenant) = (leader.snapshot().0, TenantId([9; 16]));
+    let purge = leader
+        .controller
+        .raft
+        .propose(Command::TenantDeleted { tenant }, WAIT);
+    purge.await.unwrap();
+    let renewed = async {
+        while leader.snapshot().0 == before {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(120), renewed)
+        .await
+        .unwrap();
+    assert!(is_base(&leader.change().await));
 }
 
 #[tokio::test]
