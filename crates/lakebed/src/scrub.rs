@@ -38,7 +38,7 @@ pub async fn run(args: ScrubArgs, as_json: bool) -> anyhow::Result<()> {
         Ok(keys) => keys.keyring(tenant).await,
         // The report names what could not be checked without them.
         Err(error) => {
-            eprintln!("warning: cannot read tenant keys from the controllers' backups: {error:#}");
+            eprintln!("warning: {error:#}");
             Default::default()
         }
     };

@@ -64,7 +64,27 @@ pub async fn read(store: &BlobStore, version: &StateVersion) -> anyhow::Result<S
 /// # Errors
 /// As for [`read`]. A lost base or difference is a [`ChainError`], and no earlier backup may take its place.
 pub async fn read_whole(store: &BlobStore, version: &StateVersion) -> anyhow::Result<Replicated> {
-    let context = || format!("cannot use the backup {}", path(version));
+    let context = || unusable(version);
+    let chain = read_chain(store, version).await?;
+    let whole = Replicated::replay(chain.records()).with_context(context)?;
+    ensure!(
+        whole.state().version() == Some(version),
+        "{}: it holds another state than its name says",
+        context()
+    );
+    Ok(whole)
+}
+
+fn unusable(version: &StateVersion) -> String {
+    format!("cannot use the backup {}", path(version))
+}
+
+/// Reads the objects of a backup and checks their checksums, but decodes no state.
+///
+/// # Errors
+/// As for [`read_whole`].
+pub async fn read_chain(store: &BlobStore, version: &StateVersion) -> anyhow::Result<Chain> {
+    let context = || unusable(version);
     let mut chain = Chain::new(version.revision);
     while let Some(revision) = chain.wanted() {
         let object = match store
@@ -79,13 +99,7 @@ pub async fn read_whole(store: &BlobStore, version: &StateVersion) -> anyhow::Re
             pushed => pushed.with_context(context)?,
         }
     }
-    let whole = Replicated::replay(chain.records()).with_context(context)?;
-    ensure!(
-        whole.state().version() == Some(version),
-        "{}: it holds another state than its name says",
-        context()
-    );
-    Ok(whole)
+    Ok(chain)
 }
 
 /// The newest of these backups of one epoch, in order, that can be read. A corrupt whole one is reported to `skip`.
@@ -114,7 +128,7 @@ pub async fn read_newest(
         };
         ensure!(
             !follows_part && !error.is::<ChainError>(),
-            "{error:#}. If the controllers are running, try again. Otherwise restore that object, or move the backup aside to recover an earlier state"
+            "{error:#}. If the controllers are running, try again. Otherwise restore that object, or move it and all later ones aside to recover an earlier state"
         );
         skip(&error);
     }

@@ -29,6 +29,10 @@ const MIN_BYTES: usize = 16 << 10;
 /// A larger object may need more than the usual time for a request.
 const QUICK_BYTES: usize = 32 << 20;
 
+/// A base can serve for weeks, so its chain is read back: hourly, but with at most this many bytes a second on average.
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(3600);
+const CHECK_RATE: usize = 16 << 10;
+
 /// A base or a difference.
 struct Part {
     version: StateVersion,
@@ -45,6 +49,8 @@ pub(super) struct Chain {
     newest: Option<StateVersion>,
     /// Those of the newest backup, from its base. None if it is whole.
     parts: Vec<Part>,
+    /// When the base was written or last read back, and its size.
+    pub(super) checked: Option<(Instant, usize)>,
 }
 
 impl Chain {
@@ -56,7 +62,11 @@ impl Chain {
         listed: &[StateVersion],
     ) -> anyhow::Result<(StateVersion, Duration)> {
         let (raft, began) = (&controller.raft, Instant::now());
-        let is_intact = self.parts.iter().all(|part| listed.contains(&part.version));
+        let is_intact = self.parts.iter().all(|part| listed.contains(&part.version))
+            && !self.is_corrupt(address, store).await;
+        if !is_intact {
+            tracing::warn!("a part of the controllers' backup is lost or corrupt; writing a new base");
+        }
         let is_lost = |version: &StateVersion| !is_intact && self.newest.as_ref() == Some(version);
         let version = raft.state().version().cloned();
         if let Some(version) = version.filter(|it| listed.contains(it) && !is_lost(it)) {
@@ -97,10 +107,8 @@ impl Chain {
             }
             _ => anyhow::bail!("the state has no version"),
         };
-        let patient =
-            (object.len() > QUICK_BYTES).then(|| environment::current().open_patient_store(address));
-        let (patient, path) = (patient.transpose()?, backups::path(&version));
-        let store = patient.as_ref().unwrap_or(store);
+        let (bytes, path) = (object.len(), backups::path(&version));
+        let store = store_for(bytes, address, store)?;
         let written = match is_lost(&version) {
             true => store.put(&path, object.into()).await,
             false => store.put_if_absent(&path, object.into()).await,
@@ -111,8 +119,29 @@ impl Chain {
             self.newest = Some(version.clone());
             self.parts.truncate(kept);
             self.parts.extend(part);
+            if kept == 0 {
+                self.checked = Some((began, bytes));
+            }
         }
         Ok((version, pause))
+    }
+
+    /// Reads the chain back if that is due. A failure of the store only postpones that, because it must not hold up backups.
+    async fn is_corrupt(&mut self, address: &str, store: &BlobStore) -> bool {
+        let Some(((at, bytes), newest)) = self.checked.as_mut().zip(self.parts.last()) else {
+            return false;
+        };
+        if at.elapsed() < CHECK_INTERVAL.max(Duration::from_secs((*bytes / CHECK_RATE) as u64)) {
+            return false;
+        }
+        let read = async { backups::read_chain(&store_for(*bytes, address, store)?, &newest.version).await };
+        match read.await {
+            Err(error) if !error.is::<BlobError>() => return true,
+            Err(error) => tracing::warn!(%error, "cannot read the controllers' backup back"),
+            Ok(_) => {}
+        }
+        *at = Instant::now();
+        false
     }
 
     /// How many of the oldest among `count` backups may go once `newest` is stored, except those that it [needs](Self::needs).
@@ -129,6 +158,13 @@ impl Chain {
     pub fn needs(&self, version: &StateVersion) -> bool {
         self.parts.iter().any(|part| part.version == *version)
     }
+}
+
+fn store_for(bytes: usize, address: &str, usual: &BlobStore) -> anyhow::Result<BlobStore> {
+    Ok(match bytes > QUICK_BYTES {
+        true => environment::current().open_patient_store(address)?,
+        false => usual.clone(),
+    })
 }
 
 /// The next object of a large state: its description, the number of `parts` that it builds on, and its records.

@@ -231,6 +231,20 @@ async fn a_lost_base_is_an_error_until_the_leader_replaces_it() {
 }
 
 #[tokio::test]
+async fn the_leader_finds_and_replaces_a_corrupt_base() {
+    let mut leader = Leader::recovered(700).await;
+    let base = leader.change().await;
+    leader.change().await;
+    let (path, torn) = (backups::path(&leader.listed().await[0]), base.slice(..1000));
+    leader.opened.store.put(&path, torn).await.unwrap();
+    leader.back_up().await;
+    assert!(leader.read().await.unwrap_err().is::<ChainError>());
+    leader.opened.chain.checked.as_mut().unwrap().0 -= chain::CHECK_INTERVAL;
+    leader.back_up().await;
+    leader.assert_recoverable().await;
+}
+
+#[tokio::test]
 async fn no_earlier_backup_stands_in_for_a_torn_difference() {
     let mut leader = Leader::recovered(700).await;
     leader.change().await;
