@@ -187,8 +187,8 @@ fn check_room(agents: &Agents, found: Located<'_>, agent: &Name, minimum: Resour
     let is_early = !agents.reservation_delay(minimum).is_zero() && !is_reserved;
     match minimum.fits(room) && !is_early {
         true => Ok(()),
-        false if is_early || agents.peers.is_awaited(agent) => Err(Status::unavailable(format!(
-            "the new leader does not know the load of agent {agent} yet; try again"
+        false if is_early || agents.peers.is_awaited(agent) => Err(not_yet(format!(
+            "the new leader does not know the load of agent {agent} yet"
         ))),
         false => Err(Status::failed_precondition(format!(
             "agent {agent} has only {room} left for endpoint {name}, not {minimum}: lower a minimum, or choose \
@@ -205,9 +205,12 @@ pub fn awaits_room(agents: &mut Agents, found: Located<'_>, agent: &Name) -> boo
 }
 
 fn standby_is_leaving(agent: &Name) -> Status {
-    Status::unavailable(format!(
-        "a standby is giving up its room on agent {agent}; try again"
-    ))
+    not_yet(format!("a standby is giving up its room on agent {agent}"))
+}
+
+/// The reason makes a start by hand wait. Otherwise it would go on without the endpoint's settings and limits.
+fn not_yet(cause: String) -> Status {
+    Reason::BranchNotReady.status(tonic::Code::Unavailable, format!("{cause}; try again"))
 }
 
 /// Reserves room on the target of a move, before the compute is stopped.

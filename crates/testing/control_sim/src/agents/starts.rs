@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::{FutureExt, TryFutureExt};
+use lakebed_control_client::endpoint::BRANCH_NOT_READY;
 use lakebed_placement::takeovers::Assignment;
 use lakebed_proto::metadata::ASSIGNMENT;
-use lakebed_proto::reason::Reason;
 use lakebed_proto::settings::PASSWORDS_FROM;
 use lakebed_proto::v1;
 use lakebed_types::{NodeId, TimelineId};
@@ -65,7 +65,7 @@ pub(super) async fn ensure_running(agent: NodeId, name: &str) -> Result<(), Stat
             .map(|it| (it.message().to_owned(), s.log.now));
         if started
             .as_ref()
-            .is_err_and(|it| it.message() != REJECTED && Reason::of(it) != Reason::BranchNotReady)
+            .is_err_and(|it| it.message() != REJECTED && !it.message().ends_with(BRANCH_NOT_READY))
         {
             s.oracle.excuse_endpoint(name);
         }
@@ -188,7 +188,7 @@ pub(super) async fn claim(
         match network::from(agent, checked.boxed()).await {
             Err(status) if status.code() == Code::Aborted && began.elapsed().as_secs() < 5 => wait(1).await,
             Err(status)
-                if Reason::of(&status) == Reason::BranchNotReady
+                if status.message().ends_with(BRANCH_NOT_READY)
                     && site(|s| s.is(Mutant::ClaimIgnoresHold)) =>
             {
                 return Ok((
