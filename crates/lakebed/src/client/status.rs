@@ -14,6 +14,9 @@ use serde_json::{Value, json};
 use super::{addresses, agent, branch, compute, controller, follow, table, tenant, told};
 use crate::cli::ClientArgs;
 
+/// The most suspended endpoints that the text lists.
+const MAX_SUSPENDED: usize = 50;
+
 /// Tenants in the table for people.
 const MAX_TENANTS_SHOWN: usize = 50;
 
@@ -171,11 +174,24 @@ pub async fn run(args: ClientArgs, as_json: bool) -> anyhow::Result<()> {
     // A local tier has few tenants, so it lists the endpoints of all.
     let scope = if api.is_some() { Some("") } else { named.as_deref() };
     if let Some(tenant) = scope.filter(|_| !tenants.is_empty()) {
-        let endpoints = listing::endpoints(&mut controller, tenant, "")
+        let mut endpoints = listing::endpoints(&mut controller, tenant, "")
             .await
             .map_err(told)?;
-        if !endpoints.is_empty() {
-            println!("{}\n", endpoint_table(&endpoints));
+        let (count, mut suspended) = (endpoints.len(), 0);
+        endpoints.retain(|it| {
+            let is_suspended = it
+                .status
+                .as_ref()
+                .is_some_and(|it| it.state() == v1::EndpointState::Suspended);
+            suspended += usize::from(is_suspended);
+            !is_suspended || suspended <= MAX_SUSPENDED
+        });
+        if count > 0 {
+            println!("{}", endpoint_table(&endpoints));
+            match count - endpoints.len() {
+                0 => println!(),
+                more => println!("`lakebed endpoint list` shows {more} more that are suspended\n"),
+            }
         }
     }
     if let Some(followers) = followers.filter(|all| !all.is_empty()) {
