@@ -101,10 +101,11 @@ fn the_control_plane_is_safe_and_settles() {
             && (kind.ends_with(":undoing")
                 || kind.starts_with("unstored:res") && kind.ends_with(":preparing"))
     };
-    // The world has no limit on branches, and tokens have a world of their own.
+    // The world has no limit on branches and no Postgres versions, and tokens have a world of their own.
     expected.retain(|kind| {
         ![
             "Change",
+            "Tables(AdmitPostgres19",
             "Tables(Owner",
             "Tables(TrackExposure",
             "Tables(PastLimit",
