@@ -41,6 +41,7 @@ pub(crate) fn read(file: &File, into: &impl Transfer, offset: off_t) -> Result<s
     if offset < 0 || first == end {
         return Ok(into.read_at(file.fd, offset));
     }
+    file.region.working_set().note(file.slot.of().slot, first..end);
     let may_shed =
         end - first == 1 && file.region.control().admission.sheds() && !follows_last_reads(file, first);
     if !may_shed {

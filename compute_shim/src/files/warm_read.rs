@@ -1,7 +1,7 @@
 //! Reads whole pages without the system call that identifies their file, which would slow a warm scan by a tenth.
 //!
 //! The result itself shows that it is right, whatever the file is: no page is all zeros, and no
-//! [hole](lakebed_shim_abi::holes) has changed meanwhile. A guess of the file's slot only decides whether to try.
+//! [hole](lakebed_shim_abi::holes) has changed meanwhile. A guess of the file's slot only decides whether to try, and feeds an estimate.
 
 use core::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
@@ -42,7 +42,12 @@ pub(crate) fn attempt(fd: c_int, into: &impl Transfer, offset: off_t) -> Option<
         .holes
         .unchanged_during(|| local_read::read(region, fd, into, offset).0);
     errno::set(kept);
-    count.filter(|count| *count == bytes as ssize_t && !into.has_zero_page(bytes))
+    let count = count.filter(|count| *count == bytes as ssize_t && !into.has_zero_page(bytes))?;
+    if let Some(slot) = guess(fd).load(Relaxed).checked_sub(1) {
+        let (first, end) = blocks(offset as u64, bytes);
+        region.working_set().note(slot, first..end);
+    }
+    Some(count)
 }
 
 /// The first read of a block drives read-ahead, and the next one on its own protects it from eviction. Shedding needs the file.

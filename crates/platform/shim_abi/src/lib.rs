@@ -40,6 +40,7 @@ pub mod slots;
 pub mod stop_reason;
 pub mod stored;
 pub mod word;
+pub mod working_set;
 
 pub use compat::{file_table, inodes};
 pub use file_name::{FileId, FileName};
@@ -48,7 +49,7 @@ pub use index::GetMemory;
 /// First eight bytes of the shared region and of each connection.
 pub const MAGIC: u64 = u64::from_le_bytes(*b"lakebed\x01");
 /// Raised with every change of layout or message.
-pub const VERSION: u32 = 13;
+pub const VERSION: u32 = 14;
 
 /// Path of the shared region's file.
 pub const ENV_SHM: &str = "LAKEBED_SHM";

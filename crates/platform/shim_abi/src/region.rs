@@ -4,7 +4,7 @@
 //! |---|---|
 //! | 0 | [`Control`], one page |
 //! | 4096 | the ring of WAL writes ([`crate::ring`]) |
-//! | then, page-aligned | the [mailboxes](crate::mailbox), the [stored files](crate::stored) and the [slots](crate::slots) |
+//! | then, page-aligned | the [mailboxes](crate::mailbox), the [working set](crate::working_set), the [stored files](crate::stored) and the [slots](crate::slots) |
 //! | then, 1 MiB-aligned | the arena: slot *n* has [`SEGMENT_BLOCKS`] state words at 1 MiB × *n* |
 //!
 //! The file is sparse (up to a TiB of it). A slot costs 256 bytes, and for a file of more than 208 KiB one 4 KiB page for each 4 MiB.
@@ -28,6 +28,7 @@ use crate::ring::WalEntry;
 use crate::slots::{self, SlotTable};
 use crate::stop_reason::StopReason;
 use crate::stored::{self, StoredFiles};
+use crate::working_set::WorkingSet;
 use crate::{MAGIC, SEGMENT_BLOCKS, VERSION};
 
 /// Bytes of a slot's words.
@@ -139,6 +140,7 @@ struct Tables {
     mailboxes: [Mailbox; MAILBOXES],
     stored_head: stored::Head,
     slot_head: slots::Head,
+    working_set: WorkingSet,
     stored_body: stored::Body,
     slot_body: slots::Body,
 }
@@ -311,6 +313,11 @@ impl Region {
     /// For pages that bypass the files.
     pub fn mailboxes(&self) -> &[Mailbox] {
         &self.tables().mailboxes
+    }
+
+    /// The sample of the pages that Postgres reads.
+    pub fn working_set(&self) -> &WorkingSet {
+        &self.tables().working_set
     }
 
     /// The relation files that the tier has.

@@ -32,6 +32,7 @@ mod scanned;
 pub mod shared_memory;
 pub mod sidecar;
 pub mod standby;
+mod working_set;
 
 pub use branch::Branch;
 pub use commit::{acks, group_commit, pace, wal_source};

@@ -263,6 +263,7 @@ pub(crate) struct Storage {
     pub(crate) limits: Limits,
     pub(crate) history: HistoryLease,
     pub(crate) start: StartPoint,
+    pub(crate) working_set: crate::working_set::Estimate,
 }
 
 /// What changes a compute's pages.

@@ -120,6 +120,13 @@ pub(crate) fn encode_storage(encoder: &mut DescriptorEncoder<'_>, storage: &Stor
         help,
         &gauge(storage.cache.staying_bytes()),
     )?;
+    let help = "Estimated bytes of the pages that Postgres has read twice within ten minutes, beyond its shared buffers";
+    encode(
+        encoder,
+        "working_set_bytes",
+        help,
+        &gauge(storage.working_set.bytes()),
+    )?;
     let help = "Size limit of the local page cache in bytes; 0 if unlimited";
     encode(encoder, "local_cache_bound_bytes", help, &gauge(limit))
 }

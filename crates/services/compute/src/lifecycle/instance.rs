@@ -202,6 +202,7 @@ impl Instance {
             limits: Limits::new(self.region()),
             history: backup.history,
             start: backup.start,
+            working_set: crate::working_set::Estimate::new(self.region()),
         })
     }
 
