@@ -17,6 +17,7 @@ mod properties;
 mod readers;
 mod resize;
 mod scaling;
+mod sizing;
 mod snapshots;
 mod workers;
 

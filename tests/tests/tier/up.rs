@@ -235,6 +235,7 @@ fn up_serves_resumes_and_refuses_in_words() {
     });
     lakebed(&["compute", "stop", "side", &dir]);
     lakebed(&["branch", "delete", "side", &dir]);
+    lakebed(&["endpoint", "update", "main", "--size=0.25x1GiB..1x1GiB", &dir]);
     let all = children_of(up.child.id());
     up.interrupt();
     assert!(
@@ -242,7 +243,10 @@ fn up_serves_resumes_and_refuses_in_words() {
         "a child outlives lakebed up"
     );
 
+    // A new leader grants no minimum at first, and the start must wait for it.
     let up = Up::start(&directory, port);
+    assert_eq!(up.sql("show shared_buffers"), "256MB");
+    lakebed(&["endpoint", "update", "main", "--size=none", &dir]);
     assert_eq!(up.sql("select count(*) from t"), "1001");
     // Killed: its Postgres still holds the port when the next one starts.
     drop(up);
@@ -258,6 +262,11 @@ fn up_serves_resumes_and_refuses_in_words() {
     fs::write(&file, text).expect("lakebed.json");
     let up = Up::start(&directory, port);
     assert_eq!(up.sql("select count(*) from t"), "1001");
+    for number in 0..52 {
+        lakebed(&["branch", "create", &format!("b{number}"), &dir]);
+    }
+    let status = lakebed(&["status", &dir]);
+    assert!(status.contains("more that are suspended"), "{status}");
     up.interrupt();
 }
 

@@ -21,6 +21,7 @@ pub const FIRST_XID: &str = "lakebed.first_xid";
 /// In the environment of a logical feed's compute: the epoch whose terms it may win.
 pub const FEED_EPOCH_VARIABLE: &str = "LAKEBED_FEED_EPOCH";
 /// In the environment of a compute whose endpoint has a size: `CPU_MILLIS,MEMORY_BYTES`, with 0 for no limit.
+/// With a range, a third number is the memory from which the shared buffers follow.
 pub const SIZE_VARIABLE: &str = "LAKEBED_COMPUTE_SIZE";
 /// How the controllers' temporary refusal of a claim ends. Older agents look for these words.
 pub const BRANCH_NOT_READY: &str = "is being created or restored";

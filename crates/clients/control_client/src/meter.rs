@@ -40,6 +40,7 @@ impl Meters for Service {
 fn read(tenants: &BTreeSet<TenantId>, since_unix_micros: i64) -> v1::MeterReading {
     let (meter, mut reading) = (lakebed_meter::read(), v1::MeterReading::default());
     reading.complete_since_unix_micros = meter.complete_since_unix_micros();
+    reading.counts_sizes = true;
     for ((tenant, timeline), sum) in meter.sums(tenants, since_unix_micros) {
         let mut row = v1::MeterRow::default();
         row.tenant = tenant.0.to_vec().into();
@@ -52,6 +53,7 @@ fn read(tenants: &BTreeSet<TenantId>, since_unix_micros: i64) -> v1::MeterReadin
         counts.deletes = sum.get(Quantity::Deletes);
         counts.compute_micros = sum.get(Quantity::ComputeMicros);
         counts.cpu_micros = sum.get(Quantity::CpuMicros);
+        counts.size_micros = sum.get(Quantity::SizeMicros);
         reading.rows.push(row);
     }
     reading

@@ -111,25 +111,38 @@ pub async fn update(
     confirm(channel, policy, result.map_err(explain)?).await
 }
 
-/// Release 0.3.0 ignores the option for a standby.
+/// Release 0.3.0 ignores the option for a standby, and 0.4.0 ranges and windows.
 async fn confirm(
     channel: Channel,
     change: v1::EndpointPolicyChange,
     response: Response<v1::EndpointInfo>,
 ) -> Result<Response<v1::EndpointInfo>, Status> {
-    if change.standby == Some(true) {
+    let has_window = change
+        .maintenance_window
+        .is_some_and(|it| it != Default::default());
+    let asked = [
+        change.standby == Some(true),
+        change.autosize == Some(true),
+        has_window,
+    ];
+    if asked.contains(&true) {
         let policies = Policies::fetch(channel, std::slice::from_ref(response.get_ref())).await?;
-        if policies
-            .of(response.get_ref())
-            .is_some_and(|it| it.standby.is_none())
-        {
+        let stored = policies.of(response.get_ref()).map_or(asked, |it| {
+            let policy = it.policy.unwrap_or_default();
+            [
+                it.standby.is_some(),
+                policy.autosize,
+                policy.maintenance_window.is_some(),
+            ]
+        });
+        if asked.iter().zip(stored).any(|(asked, stored)| *asked && !stored) {
             return Err(explain(Status::unimplemented("")));
         }
     }
     Ok(response)
 }
 
-/// Changes a tenant's limits, which include the default of a policy that release 0.3.0 ignores.
+/// Changes a tenant's limits, which include defaults that earlier releases ignore.
 ///
 /// # Errors
 /// The controller's refusal.
@@ -138,11 +151,12 @@ pub async fn set_limits(
     request: v1::SetLimitsRequest,
 ) -> Result<v1::LimitsOfTenant, Status> {
     let has_default = request.local_disk_bytes.is_some_and(|it| it.value.is_some());
+    let has_size = !request.size().is_empty();
     let limits = TenantLimitsClient::new(channel)
         .set_limits(request)
         .await?
         .into_inner();
-    match has_default && limits.local_disk_bytes == 0 {
+    match has_default && limits.local_disk_bytes == 0 || has_size && limits.size.is_empty() {
         true => Err(explain(Status::unimplemented(""))),
         false => Ok(limits),
     }

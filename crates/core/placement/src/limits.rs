@@ -13,6 +13,7 @@ use crate::entry::{LogEntry, UpgradeStep};
 use crate::index::Scope;
 use crate::operation::{Kind, Operation, Operations, Phase};
 use crate::owners::Owners;
+use crate::policies::SizeRange;
 use crate::state::is_default;
 use crate::{Change, Command, Outcome, Rejection, State, Tenant};
 
@@ -40,6 +41,9 @@ pub struct Limits {
     /// On the local files of a new branch whose parent has no such limit. It needs format 10.
     #[serde(default, skip_serializing_if = "is_default")]
     pub local_disk_bytes: u64,
+    /// Of a new endpoint that is given no limits. It needs format 11.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub size: Option<SizeRange>,
 }
 
 /// Counts an endpoint as running.
@@ -76,6 +80,8 @@ pub enum LimitChange {
     Release(EndpointName, Permit, u64),
     /// Changes [`Limits::local_disk_bytes`].
     LocalDisk(u64),
+    /// Changes [`Limits::size`].
+    Size(Option<SizeRange>),
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -270,6 +276,7 @@ impl TenantLimits {
                 }
             }
             LimitChange::LocalDisk(bytes) => row.limits.local_disk_bytes = bytes,
+            LimitChange::Size(size) => row.limits.size = size,
             LimitChange::Admit(name) | LimitChange::Count(name) => {
                 let (_, permit) = find(&name)?;
                 row.permits.insert(name, permit);

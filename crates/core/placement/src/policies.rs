@@ -40,6 +40,40 @@ pub struct Policy {
     /// Another agent is ready to take over a primary. It needs format 10.
     #[serde(skip_serializing_if = "is_default")]
     pub standby: bool,
+    /// Its reservation follows the demand, from its minimums to its limits. It needs format 11, like the next.
+    #[serde(skip_serializing_if = "is_default")]
+    pub autosize: bool,
+    /// The minutes after midnight UTC at which automatic handovers become allowed, and cease to be.
+    #[serde(skip_serializing_if = "is_default")]
+    pub maintenance_window: Option<[u32; 2]>,
+}
+
+impl Policy {
+    /// Whether its maintenance window is open.
+    pub fn permits_handover(&self, unix_micros: i64) -> bool {
+        let now = (unix_micros / 60_000_000).rem_euclid(24 * 60) as u32;
+        self.maintenance_window.is_none_or(|[from, to]| match from < to {
+            true => (from..to).contains(&now),
+            false => !(to..from).contains(&now),
+        })
+    }
+}
+
+/// A size, or a range of them. Each has thousandths of a processor and bytes of memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct SizeRange {
+    /// The minimums, if it is a range.
+    pub bottom: Option<[u64; 2]>,
+    /// The limits.
+    pub top: [u64; 2],
+}
+
+impl SizeRange {
+    /// From its fields.
+    pub fn new(bottom: Option<[u64; 2]>, top: [u64; 2]) -> SizeRange {
+        SizeRange { bottom, top }
+    }
 }
 
 /// Creates or configures an endpoint, and sets its policy.
@@ -71,6 +105,11 @@ impl PolicyChange {
 
     pub(crate) fn has_standby(&self) -> bool {
         self.policy.standby || self.before.is_some_and(|(_, before)| before.standby)
+    }
+
+    pub(crate) fn needs_format_11(&self) -> bool {
+        let needs = |policy: &Policy| policy.autosize || policy.maintenance_window.is_some();
+        needs(&self.policy) || self.before.is_some_and(|(_, before)| needs(&before))
     }
 
     /// Replaces only the policy.

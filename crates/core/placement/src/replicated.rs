@@ -86,7 +86,8 @@ impl TableChange {
     /// The format that every controller must read before it is proposed.
     pub fn format(&self) -> u32 {
         match self {
-            TableChange::TrackExposure => EXPOSURE_FORMAT,
+            TableChange::TrackExposure | TableChange::Limits(_, LimitChange::Size(_)) => EXPOSURE_FORMAT,
+            TableChange::Policy(change) if change.needs_format_11() => EXPOSURE_FORMAT,
             TableChange::AdmitPostgres19 => crate::versions::POSTGRES_19_FORMAT,
             TableChange::Owner(..)
             | TableChange::PastLimit(_)

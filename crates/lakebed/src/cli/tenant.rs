@@ -31,6 +31,9 @@ pub struct LimitArgs {
     /// Limit on the local files of each new branch or endpoint whose parent has none, or `none`.
     #[arg(long, value_name = "SIZE")]
     pub local_disk: Option<Bound<Bytes>>,
+    /// Size of each new branch or endpoint that is given no limits, such as 2 or 0.25..4, or `none`.
+    #[arg(long, value_name = "CPUS[xMEMORY]", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub size: Option<String>,
     #[command(flatten)]
     pub client: ClientArgs,
 }

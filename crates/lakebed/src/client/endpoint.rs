@@ -425,10 +425,9 @@ fn show(endpoint: &v1::EndpointInfo, view: &Endpoint, as_json: bool) {
     for (label, value) in lines.iter().filter(|(_, value)| !value.is_empty()) {
         println!("{label}: {}", value.trim_end());
     }
-    for notice in status
-        .notices
-        .iter()
-        .map(String::as_str)
+    let notices = row["notices"].as_array().into_iter().flatten();
+    for notice in notices
+        .filter_map(|notice| notice.as_str())
         .chain(endpoint.gateway.is_none().then_some(NO_GATEWAY))
     {
         eprintln!("notice: {notice}");

@@ -25,6 +25,9 @@ pub async fn run(args: LimitArgs, as_json: bool) -> anyhow::Result<()> {
         .map(|size| limit(size.some().map(|bytes| bytes.0)));
     request.branches = args.branches.map(|count| limit(count.some()));
     request.computes = args.computes.map(|count| limit(count.some()));
+    request.size = args
+        .size
+        .map(|size| if size == "none" { String::new() } else { size });
     let channel = channel(&args.client).await?;
     let limits = if request == v1::SetLimitsRequest::default() {
         list(channel, args.name)
@@ -104,6 +107,9 @@ fn print(limits: &v1::LimitsOfTenant) {
             "",
             &amount(LimitKind::LocalDisk, limits.local_disk_bytes),
         ]);
+    }
+    if !limits.size.is_empty() {
+        rows.add_row(["size of new branches", "", "", &limits.size]);
     }
     println!("{rows}");
     if !limits.running.is_empty() {

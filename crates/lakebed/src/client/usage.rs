@@ -155,6 +155,7 @@ fn print_figures<'a>(title: &str, mut rows: Vec<Row<'a>>, total: Option<Row<'a>>
         "REQUESTS",
         "COMPUTE",
         "CPU",
+        "SIZE-HOURS",
     ]);
     let cell = |text: Option<String>, is_partial| match text {
         Some(text) if is_partial => format!(">= {text}"),
@@ -179,6 +180,10 @@ fn print_figures<'a>(title: &str, mut rows: Vec<Row<'a>>, total: Option<Row<'a>>
         row.extend(
             [it.compute_seconds, it.cpu_seconds].map(|seconds| cell(seconds.map(time), it.compute_partial)),
         );
+        row.push(cell(
+            it.size_hours.map(|hours| format!("{hours:.2}")),
+            it.compute_partial,
+        ));
         out.add_row(row);
     }
     println!("{out}");

@@ -56,10 +56,6 @@ impl Agent {
             .filter_map(|(name, minimum)| (!self.active.contains_key(name)).then_some(minimum))
     }
 
-    fn reserved(&self) -> Resources {
-        sum(self.active.values().chain(self.waiting()))
-    }
-
     /// The minimums of the other active endpoints.
     fn others(&self, endpoint: &str) -> impl Iterator<Item = &Resources> {
         self.active
@@ -121,6 +117,7 @@ pub struct Agents {
     pub(crate) unplaced: Vec<String>,
     pub(crate) drains: Drains,
     pub(crate) loads: Hosts,
+    pub(crate) sizes: balance::sizes::Sizes,
     pub(crate) platforms: crate::platforms::Knowledge,
 }
 
@@ -135,6 +132,7 @@ impl Agents {
             unplaced: Vec::new(),
             drains: Drains::default(),
             loads: Hosts::new(balance::interval(timeouts)),
+            sizes: Default::default(),
             platforms: Default::default(),
         }
     }
@@ -302,12 +300,31 @@ impl Agents {
         }
     }
 
-    /// An agent's capacity, and the sum of the minimums of its active endpoints.
+    pub(crate) fn capacity(&self, agent: &Name) -> Resources {
+        self.peers
+            .get(agent)
+            .map_or(Resources::NONE, |known| known.capacity)
+    }
+
+    /// Those of an agent's active endpoints and its standbys.
+    pub(crate) fn minimums(&self, agent: &Name) -> impl Iterator<Item = (&str, Resources)> {
+        let all = self.peers.get(agent).into_iter().flat_map(|known| {
+            let waiting = known
+                .standbys
+                .iter()
+                .filter(|(name, _)| !known.active.contains_key(*name));
+            known.active.iter().chain(waiting)
+        });
+        all.map(|(name, minimum)| (name.as_str(), *minimum))
+    }
+
+    /// An agent's capacity, and what is reserved there.
     pub(crate) fn usage(&self, agent: &Name) -> (Resources, Resources) {
-        let known = self.peers.get(agent);
-        known
-            .map(|known| (known.capacity, known.reserved()))
-            .unwrap_or_default()
+        let sizes = Vec::from_iter(
+            self.minimums(agent)
+                .map(|(name, least)| self.size_on(agent, name, least)),
+        );
+        (self.capacity(agent), sum(sizes.iter()))
     }
 
     /// The largest minimum that an endpoint can have on an agent.
@@ -589,6 +606,7 @@ impl Agents {
                 !agent.has_spare(endpoint, minimum),
                 siblings.contains(name),
                 self.shares_zone(name, siblings),
+                !self.has_headroom(name, endpoint, minimum),
                 self.loads.is_under_pressure(name),
                 load,
             )

@@ -1,4 +1,4 @@
-//! Placement that follows the load: [`shards`] move between pageservers, and endpoints between [`hosts`].
+//! Placement that follows the load: [`shards`] move between pageservers, and endpoints between [`hosts`], also for their [`sizes`].
 //!
 //! The leader measures all nodes in rounds. It keeps the samples only in memory, so a new leader fills a window of them before
 //! it moves anything. A node that reports nothing neither gives nor takes load.
@@ -6,6 +6,7 @@
 pub mod hosts;
 pub mod shard_loads;
 pub mod shards;
+pub mod sizes;
 
 use std::time::Duration;
 

@@ -4,12 +4,14 @@
 
 use lakebed_placement::endpoint::Located;
 use lakebed_placement::endpoint::{Endpoint, EndpointChange, EndpointName, Options};
-use lakebed_placement::policies::PolicyChange;
+use lakebed_placement::policies::{Policy, PolicyChange};
 use lakebed_placement::replicated::Tables;
 use lakebed_placement::{State, TimelineState};
+use lakebed_proto::resources::is_minimum;
 use lakebed_proto::settings::ALLOWED_WORKERS;
 use lakebed_types::{TenantId, TimelineId};
 
+use crate::hidden_settings::Minimum;
 use crate::operations::compat::is_reserved;
 
 /// Settings that go with the size of a compute, or that two computes must not share.
@@ -144,7 +146,27 @@ pub fn local_disk(state: &State, tables: &Tables, tenant: TenantId, source: Time
         .unwrap_or(tables.limits().of(tenant).local_disk_bytes)
 }
 
-/// The change that gives a branch that is being created its [`local_disk`].
+/// Gives a new endpoint its tenant's default size, unless it has a size, a limit or a minimum.
+pub fn default_size(tables: &Tables, tenant: TenantId, options: &mut Options, policy: &mut Policy) {
+    let has_own = policy.sized
+        || options.cpu_millis != 0
+        || options.memory_bytes != 0
+        || options.settings.keys().any(|name| is_minimum(name));
+    let Some(size) = tables.limits().of(tenant).size.filter(|_| !has_own) else {
+        return;
+    };
+    (options.cpu_millis, options.memory_bytes) = (size.top[0] as u32, size.top[1]);
+    (policy.sized, policy.autosize) = (true, size.bottom.is_some());
+    for (part, amount) in [Minimum::CpuMillis, Minimum::MemoryBytes]
+        .into_iter()
+        .zip(size.bottom.into_iter().flatten())
+    {
+        let (name, value) = part.encode(Some(amount));
+        options.settings.extend(value.map(|value| (name, value)));
+    }
+}
+
+/// The change that gives a branch that is being created its [`local_disk`] and its [`default_size`].
 pub fn policy_for_new_branch(
     state: &State,
     tables: &Tables,
@@ -155,9 +177,24 @@ pub fn policy_for_new_branch(
     // A deleted branch has given up its endpoints' names.
     let found = locate_primary(state, tenant, timeline)
         .filter(|it| it.timeline.1.deleted.is_none() && it.tenant.1.purge_unix_micros.is_none())?;
-    let mut policy = tables.policies().of(found);
-    (std::mem::replace(&mut policy.local_disk_bytes, bytes) == 0 && bytes > 0)
-        .then(|| PolicyChange::of(found, policy))
+    let (present, before) = (tables.policies().of(found), Box::new(found.endpoint.options()));
+    let (mut policy, mut options) = (present, before.clone());
+    if policy.local_disk_bytes == 0 {
+        policy.local_disk_bytes = bytes;
+    }
+    default_size(tables, tenant, &mut options, &mut policy);
+    let name = found.name.clone();
+    (policy != present).then(|| {
+        PolicyChange::new(
+            EndpointChange::Configure {
+                name,
+                before,
+                options,
+            },
+            None,
+            policy,
+        )
+    })
 }
 
 #[cfg(test)]

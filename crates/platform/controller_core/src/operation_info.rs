@@ -103,6 +103,9 @@ fn title(kind: &Kind, branch: &str) -> String {
         Kind::Adoption(own) => format!("Adopt the platform of agent {} for {branch}", own.agent),
         Kind::Switch { .. } => format!("Switch {branch}"),
         Kind::Handover(handover) => match &handover.pressure {
+            Some(reason) if handover.destination().is_none() => {
+                format!("Hand over endpoint {}: {reason}", handover.endpoint)
+            }
             Some(reason) => format!("Move endpoint {}: {reason}", handover.endpoint),
             None => format!("Hand over endpoint {}", handover.endpoint),
         },

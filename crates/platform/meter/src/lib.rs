@@ -37,12 +37,14 @@ pub enum Quantity {
     ComputeMicros,
     /// Processor time of computes.
     CpuMicros,
+    /// The time for which computes ran, times their sizes.
+    SizeMicros,
 }
 
 /// The counts of one account.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Counts {
-    amounts: [u64; Quantity::CpuMicros as usize + 1],
+    amounts: [u64; Quantity::SizeMicros as usize + 1],
     changed_unix_micros: i64,
 }
 

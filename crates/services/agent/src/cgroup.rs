@@ -31,8 +31,8 @@ const CPU: &str = "cpu";
 /// The limits of one compute; 0 for none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Limits {
-    minimum: Resources,
-    maximum: Resources,
+    pub minimum: Resources,
+    pub maximum: Resources,
 }
 
 impl Limits {
@@ -61,6 +61,7 @@ struct State {
     /// The compute started in its memory group. The kernel does not move charges with a process.
     counts_all_memory: bool,
     is_removed: bool,
+    has_successor: bool,
     /// The last attempt, and its result.
     attempted: Limits,
     has_failed: bool,
@@ -118,6 +119,9 @@ impl Cgroup {
         let Ok(mut groups) = self.groups.try_lock() else {
             return;
         };
+        if lock(&self.state).has_successor {
+            return;
+        }
         let wanted = limits.minimum.combine(limits.maximum, u64::max);
         let (mut notices, mut has_failed) = (Vec::new(), false);
         for (controller, noun, amount) in [
@@ -190,13 +194,29 @@ impl Cgroup {
             .try_for_each(|directory| enter(directory, pid))
     }
 
+    /// Leaves the groups to the compute that follows at once. The kernel neither protects nor moves the cached pages of a removed one.
+    ///
+    /// It does not during a resize, which could overwrite the successor's limits.
+    pub fn leave_to_successor(&self) {
+        let groups = self.groups.try_lock();
+        lock(&self.state).has_successor = groups.is_ok();
+    }
+
+    /// Removes the groups after all, because no compute has followed.
+    pub fn take_back(&self) {
+        lock(&self.state).has_successor = false;
+        self.remove();
+    }
+
     /// Removes the groups, unless processes are left in them.
     pub fn remove(&self) {
         let mut state = lock(&self.state);
         state.is_removed = true;
         // The next compute uses the same names.
-        state
-            .directories
-            .retain(|directory| fs::remove_dir(directory).is_err());
+        if !state.has_successor {
+            state
+                .directories
+                .retain(|directory| fs::remove_dir(directory).is_err() && directory.exists());
+        }
     }
 }

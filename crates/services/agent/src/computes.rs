@@ -25,7 +25,7 @@ use lakebed_pghost::own_user::CLIENT_SOCKETS;
 use lakebed_pghost::supervision::{ROLLBACK_VARIABLE, Revert};
 use lakebed_placement::takeovers::Assignment;
 use lakebed_proto::reason::Reason;
-use lakebed_proto::resources::{Resources, is_minimum};
+use lakebed_proto::resources::is_minimum;
 use lakebed_proto::v1::{self, ComputeState, EndpointMode};
 use lakebed_scratch::kept::{LIMIT_VARIABLE, SAME_MOUNT_VARIABLE, STANDBY_VARIABLE, limit_from_environment};
 use lakebed_survey::{ADOPT_VARIABLE, Mode};
@@ -41,6 +41,7 @@ use crate::exit_report;
 use crate::lock;
 use crate::ports::{self, Reservation, usual_port};
 use crate::server_logs::ServerLogs;
+use crate::size::Size;
 use crate::target::{Target, compute_directory};
 pub(crate) use access::{Access, AdminClient, Stream, as_user};
 use kept::KeptFiles;
@@ -96,7 +97,7 @@ pub struct Wanted {
 pub(crate) struct Attempt {
     pub revert: Option<Revert>,
     /// The only size to try.
-    pub size: Option<Resources>,
+    pub size: Option<Size>,
 }
 
 #[derive(Debug, Default)]
@@ -303,8 +304,8 @@ impl Computes {
     }
 
     /// The size of an endpoint that was just claimed.
-    pub fn size_of(&self, endpoint: &v1::EndpointInfo) -> Resources {
-        crate::size::of(
+    pub fn size_of(&self, endpoint: &v1::EndpointInfo) -> Size {
+        Size::of(
             self.policies.of(endpoint),
             &endpoint.options.clone().unwrap_or_default(),
         )
@@ -438,7 +439,7 @@ impl Computes {
         recipe
             .environment
             .extend(endpoint.and_then(|it| self.policies.screen_variable(it)));
-        recipe.environment.extend(crate::size::variable(process.size));
+        recipe.environment.extend(process.size.variable());
         recipe.environment.extend(lease.as_ref().map(Lease::variable));
         // A compute that was started by hand outlasts its assignment.
         if let Some(endpoint) = endpoint.filter(|_| !pinned) {

@@ -30,6 +30,7 @@ mod samples;
 mod service;
 mod sessions;
 mod settings;
+mod sizing;
 mod standbys;
 mod supervisor;
 mod suspend;
@@ -183,6 +184,7 @@ pub struct Agent {
     controllers: Controllers,
     feeds: feeds::Feeds,
     standbys: standbys::Standbys,
+    sizing: sizing::Host,
     slots: Mutex<BTreeMap<String, Arc<Slot>>>,
     metrics: Metrics,
     /// Why the last heartbeat failed.
@@ -229,6 +231,7 @@ impl Agent {
             computes,
             info,
             standbys: Default::default(),
+            sizing: sizing::Host::new()?,
             slots: Mutex::default(),
             metrics: Metrics::default(),
             trouble: Mutex::new(Some("it has not registered with the controllers yet".to_owned())),
@@ -247,6 +250,7 @@ impl Agent {
     pub fn register_metrics(&self, registry: &mut Registry) {
         let (metrics, registry) = (&self.metrics, registry.sub_registry_with_prefix("lakebed_agent"));
         self.computes.kept.register(registry);
+        self.sizing.register(registry);
         registry.register("starts", "Computes started for endpoints", metrics.starts.clone());
         registry.register(
             "failures",

@@ -1,27 +1,36 @@
 //! Limits that change while a compute runs, and minimums.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use lakebed_pgtest::wait_until;
 
 use super::{Hosted, value};
 
-/// The lowest number in these files of the compute's groups that a process is in.
-fn limit(pid: &str, files: &[&str]) -> Option<u64> {
+/// The directories of the compute's groups that a process is in.
+pub(super) fn groups(pid: &str) -> Vec<PathBuf> {
     let groups = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap();
-    let read = |line: &str, file: &str| {
+    let directory = |line: &str| {
         let (controllers, path) = line.split_once(':')?.1.split_once(":/")?;
-        let text = fs::read_to_string(
-            Path::new("/sys/fs/cgroup")
-                .join(controllers)
-                .join(path)
-                .join(file),
-        );
-        text.ok()?.split_whitespace().next()?.parse().ok()
+        Some(Path::new("/sys/fs/cgroup").join(controllers).join(path))
     };
     let own = groups.lines().filter(|line| line.ends_with("-acme@main"));
-    own.flat_map(|line| files.iter().filter_map(move |file| read(line, file)))
+    own.filter_map(directory).collect()
+}
+
+/// The lowest number in these files of those groups.
+pub(super) fn limit(pid: &str, files: &[&str]) -> Option<u64> {
+    let read = |path: PathBuf| {
+        fs::read_to_string(path)
+            .ok()?
+            .split_whitespace()
+            .next()?
+            .parse()
+            .ok()
+    };
+    groups(pid)
+        .iter()
+        .flat_map(|group| files.iter().filter_map(|file| read(group.join(file))))
         .min()
 }
 

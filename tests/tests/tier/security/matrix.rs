@@ -162,7 +162,7 @@ impl Victim {
                 &["c1", "c2"]
             }
             "ComputeLogs" | "PoolLogins" | "PoolSlots" | "ComputeUsage" | "SettingChecks"
-            | "UpgradeSteps" => &["a1"],
+            | "SizeHistories" | "UpgradeSteps" => &["a1"],
             "BranchLifetimes" => &["c1", "c2"],
             "ReplayLimits" | "TimelineTrims" => &["p101"],
             "BranchHistories" => &["c1", "c2"],

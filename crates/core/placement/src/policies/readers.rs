@@ -13,10 +13,12 @@ use crate::endpoint::{Endpoint, EndpointName, MAX_NAME_BYTES, MAX_PER_BRANCH, Mo
 use crate::index::{Draft, Scope};
 use crate::state::is_default;
 
+/// The prefix of a reservation's settings.
+const MINIMUMS: &str = "lakebed.min_";
 /// Prefixes of the settings that concern one compute only: its log, its reservation and the records of its operations.
 const PRIVATE_SETTINGS: [&str; 5] = [
     "log_directory",
-    "lakebed.min_",
+    MINIMUMS,
     "lakebed.handover_",
     "lakebed.previous_",
     "lakebed.passwords_from",
@@ -142,9 +144,11 @@ fn pass_on_changes(
         .endpoints
         .get(primary)?
         .options();
-    options
-        .settings
-        .retain(|name, _| !PRIVATE_SETTINGS.iter().any(|prefix| name.starts_with(prefix)));
+    options.settings.retain(|name, _| {
+        // The minimums of a range are its bottom.
+        row.policy.autosize && name.starts_with(MINIMUMS)
+            || !PRIVATE_SETTINGS.iter().any(|prefix| name.starts_with(prefix))
+    });
     let name = match &row.group {
         Some(group) => group.name.clone(),
         None => read_only_name(primary.as_str(), row.id, |name| is_taken(state, names, name))?,
@@ -185,7 +189,7 @@ fn copy_differences(old: &Group, new: &Group, options: &mut Options, policy: &mu
         )*};
     }
     copy!(options: idle_timeout_ms, idle_policy, memory_bytes, cpu_millis, custom_settings);
-    copy!(policy: hang_timeout_ms, sized, auto_move, local_disk_bytes);
+    copy!(policy: hang_timeout_ms, sized, autosize, auto_move, maintenance_window, local_disk_bytes);
     let (old, new) = (&old.options.settings, &new.options.settings);
     options
         .settings

@@ -130,6 +130,16 @@ fn a_reader_gets_the_changes_of_its_primary_and_never_wider_access() {
     };
     assert_eq!(cluster.find("acme-dev-ro-1").endpoint.options(), expected);
     assert!(cluster.1.policies().of(cluster.find("acme-dev-ro-1")).sized);
+
+    for autosize in [true, false] {
+        let primary = cluster.find("acme-dev");
+        let mut policy = cluster.1.policies().of(primary);
+        policy.autosize = autosize;
+        let change = PolicyChange::of(primary, policy);
+        cluster.change(change).unwrap();
+        let settings = cluster.find("acme-dev-ro-1").endpoint.options().settings;
+        assert_eq!(settings.contains_key("lakebed.min_cpu_millis"), autosize);
+    }
 }
 
 #[test]

@@ -12,7 +12,7 @@ use lakebed_placement::replicated::Tables;
 use lakebed_placement::{Name, State};
 use lakebed_proto::v1::{self, EndpointState};
 
-use super::Cooldown;
+use super::{Cooldown, sizes};
 use crate::Leader;
 use crate::endpoints::{fitness, minimum, siblings};
 use crate::health::Fitness;
@@ -95,14 +95,21 @@ impl Host {
     }
 }
 
+/// Of an automatic handover. Each has its own delays, so that new buffers do not hold up a move.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Purpose {
+    Move,
+    Buffers,
+}
+
 /// The load of the agents' hosts, and the recent moves between them.
 pub(crate) struct Hosts {
-    interval: Duration,
+    pub(super) interval: Duration,
     hosts: BTreeMap<Name, Host>,
     /// By endpoint.
-    cooldowns: BTreeMap<String, Cooldown>,
+    cooldowns: BTreeMap<(String, Purpose), Cooldown>,
     /// By endpoint: the round of the last attempt.
-    attempts: BTreeMap<String, u64>,
+    attempts: BTreeMap<(String, Purpose), u64>,
     /// The hosts under pressure on which endpoints have opted in and cannot move.
     pub problems: Vec<v1::Problem>,
 }
@@ -122,6 +129,14 @@ impl Hosts {
         self.hosts.get(agent).and_then(Host::pressure).is_some()
     }
 
+    /// Whether none of a host's last samples would have been under pressure with a further compute.
+    pub(super) fn can_bear(&self, agent: &Name, need: [f64; 2], samples: usize) -> bool {
+        self.hosts.get(agent).is_some_and(|host| {
+            let mut known = host.samples.iter().take(samples).flatten();
+            known.all(|used| (0..2).all(|part| used[part] + need[part] / host.capacity[part] < PRESSURE))
+        })
+    }
+
     /// Rounds count from 1970, so that stored operations give a new leader the cooldowns.
     fn round(&self, unix_micros: i64) -> u64 {
         unix_micros.max(0) as u64 / self.interval.as_micros() as u64
@@ -135,18 +150,25 @@ impl Hosts {
             let Kind::Handover(own) = &operation.kind else {
                 continue;
             };
-            let Some(to) = own.destination() else { continue };
-            if operation.is_running() {
-                running += 1;
+            let purpose = match own.destination() {
+                Some(_) => Purpose::Move,
+                None if own.pressure.is_some() => Purpose::Buffers,
+                None => continue,
+            };
+            running += usize::from(operation.is_running());
+            if operation.is_running() && purpose == Purpose::Move {
                 own.from
                     .iter()
-                    .chain([to])
+                    .chain(&own.to)
                     .for_each(|agent| drop(self.hosts.remove(agent)));
             }
             // A move that was rolled back has cost a restart too.
             if operation.is_changed {
                 let round = self.round(operation.began_unix_micros);
-                let cooldown = self.cooldowns.entry(own.endpoint.to_string()).or_default();
+                let cooldown = self
+                    .cooldowns
+                    .entry((own.endpoint.to_string(), purpose))
+                    .or_default();
                 if cooldown.round < round {
                     // A drain or an operator's move is no sign of oscillation.
                     cooldown.moves *= u32::from(own.pressure.is_some());
@@ -160,7 +182,27 @@ impl Hosts {
         running
     }
 
-    fn may_try(&self, endpoint: &str, now: u64) -> bool {
+    /// Counts up to a window.
+    pub(super) fn rounds_since_move(&self, agent: &Name) -> usize {
+        self.hosts.get(agent).map_or(0, |host| host.samples.len())
+    }
+
+    pub(super) fn attempt(&mut self, order: &Move, unix_micros: i64) {
+        let purpose = if order.to == order.from {
+            Purpose::Buffers
+        } else {
+            Purpose::Move
+        };
+        if purpose == Purpose::Move {
+            self.hosts
+                .retain(|agent, _| ![&order.from, &order.to].contains(&agent));
+        }
+        self.attempts
+            .insert((order.endpoint.clone(), purpose), self.round(unix_micros));
+    }
+
+    pub(super) fn may_try(&self, endpoint: &str, purpose: Purpose, unix_micros: i64) -> bool {
+        let (endpoint, now) = (&(endpoint.to_owned(), purpose), self.round(unix_micros));
         self.cooldowns
             .get(endpoint)
             .is_none_or(|cooldown| cooldown.has_ended(now))
@@ -179,15 +221,27 @@ pub struct Move {
     pub endpoint: String,
     /// The agent under pressure.
     pub from: Name,
-    /// The agent that has room.
+    /// The agent that has room; `from` if only the shared buffers change.
     pub to: Name,
     /// For people.
     pub reason: String,
 }
 
+impl Move {
+    pub(super) fn new(endpoint: &str, from: &Name, to: Name, reason: String) -> Move {
+        Move {
+            endpoint: endpoint.to_owned(),
+            from: from.clone(),
+            to,
+            reason,
+        }
+    }
+}
+
 /// Records a round. `reports` has the agents that responded.
 pub fn record(core: &mut Leader, mut reports: BTreeMap<Name, v1::HostLoad>) {
     let agents = &mut core.agents;
+    sizes::record(agents, &reports);
     let mut known = std::mem::take(&mut agents.loads.hosts);
     for (name, _) in agents
         .peers
@@ -230,7 +284,9 @@ pub fn plan(core: &mut Leader, state: &State, tables: &Tables, unix_micros: i64)
         let mut candidates = candidates(core, state, tables, &from, part);
         let has_candidates = !candidates.is_empty();
         candidates.retain(|(found, _)| {
-            loads.may_try(found.name.as_str(), now) && !changing.contains(&found.timeline.0)
+            loads.may_try(found.name.as_str(), Purpose::Move, unix_micros)
+                && tables.policies().of(*found).permits_handover(unix_micros)
+                && !changing.contains(&found.timeline.0)
         });
         let chosen = candidates.iter().find_map(|(found, used)| {
             let (to, expected) = target(core, *found, &from, *used)?;
@@ -238,24 +294,16 @@ pub fn plan(core: &mut Leader, state: &State, tables: &Tables, unix_micros: i64)
                 "{pressure}, and agent {to} should reach {:.0} %",
                 expected * 100.0
             );
-            Some(Move {
-                endpoint: found.name.to_string(),
-                from: from.clone(),
-                to,
-                reason,
-            })
+            Some(Move::new(found.name.as_str(), &from, to, reason))
         });
         if let Some(order) = chosen {
-            let loads = &mut core.agents.loads;
-            loads
-                .hosts
-                .retain(|agent, _| ![&order.from, &order.to].contains(&agent));
-            loads.attempts.insert(order.endpoint.clone(), now);
+            core.agents.loads.attempt(&order, unix_micros);
             moves.push(order);
         } else if has_candidates {
             let obstacle = match candidates.first() {
                 Some((found, _)) => format!("no suitable agent has room for endpoint {}", found.name),
-                None => "its endpoints were moved or tried recently".to_owned(),
+                None => "its endpoints were moved or tried recently, or wait for their maintenance windows"
+                    .to_owned(),
             };
             problems.push(v1::Problem {
                 what: format!("{pressure}, but {obstacle}"),
@@ -263,6 +311,21 @@ pub fn plan(core: &mut Leader, state: &State, tables: &Tables, unix_micros: i64)
             });
         }
     }
+    // An endpoint gets one handover at a time.
+    let ordered = moves
+        .iter()
+        .filter_map(|order| core.index.find(state, &order.endpoint).ok());
+    let changing = changing
+        .into_iter()
+        .chain(ordered.map(|found| found.timeline.0))
+        .collect();
+    let round = sizes::Round {
+        state,
+        tables,
+        unix_micros,
+        changing: &changing,
+    };
+    problems.extend(round.plan(core, budget, &mut moves));
     core.agents.loads.problems = problems;
     moves
 }
@@ -291,7 +354,7 @@ fn candidates<'a>(
     }
     all.sort_by_key(|(found, used)| {
         (
-            loads.attempts.get(found.name.as_str()),
+            loads.attempts.get(&(found.name.to_string(), Purpose::Move)),
             std::cmp::Reverse(used[part] as u64),
         )
     });
@@ -300,9 +363,7 @@ fn candidates<'a>(
 
 /// The suitable agent that would be the least used with the endpoint, and that share.
 fn target(core: &Leader, found: Located<'_>, from: &Name, used: [f64; 2]) -> Option<(Name, f64)> {
-    let (agents, options, siblings) = (&core.agents, found.endpoint.options(), siblings(found));
-    let source = &agents.loads.hosts[from];
-    let limits = [f64::from(options.cpu_millis), options.memory_bytes as f64];
+    let (agents, limits) = (&core.agents, limits(found));
     let need = [0, 1].map(|part| match limits[part] > 0.0 {
         true => limits[part].min(used[part] * GROWTH),
         false => used[part] * GROWTH,
@@ -311,18 +372,36 @@ fn target(core: &Leader, found: Located<'_>, from: &Name, used: [f64; 2]) -> Opt
         .loads
         .hosts
         .iter()
-        .filter_map(|(agent, host)| Some((agent, host, host.share_with(need)?)));
-    let suitable = with_room.filter(|(agent, host, _)| {
-        // A smaller host must not shrink the endpoint, and one failure must not take a primary with its replica.
-        (0..2).all(|part| host.capacity[part] >= limits[part].min(source.capacity[part]))
-            && !siblings.contains(agent)
-            && (!agents.shares_zone(agent, &siblings) || agents.shares_zone(from, &siblings))
-            && agents.accepts(agent, found.name.as_str(), minimum(found))
-            && agents.has_spare(agent, found.name.as_str(), minimum(found))
-            && agents.platforms.objection(agent, found).is_none()
-            && fit(agents, agent, found) == Fit::Good
-            && fitness(core, agent, found) <= Fitness::Unknown
+        .filter_map(|(agent, host)| Some((agent, host.share_with(need)?)));
+    let suitable = with_room.filter(|(agent, _)| {
+        agents.has_headroom(agent, found.name.as_str(), minimum(found)) && suits(core, found, from, agent)
     });
-    let (agent, _, share) = suitable.min_by(|one, other| one.2.total_cmp(&other.2))?;
+    let (agent, share) = suitable.min_by(|one, other| one.1.total_cmp(&other.1))?;
     Some((agent.clone(), share))
+}
+
+fn limits(found: Located<'_>) -> [f64; 2] {
+    let options = found.endpoint.options();
+    [f64::from(options.cpu_millis), options.memory_bytes as f64]
+}
+
+/// Whether an agent is a safe target for an automatic move, whatever its load.
+pub(super) fn suits(core: &Leader, found: Located<'_>, from: &Name, agent: &Name) -> bool {
+    let (agents, siblings) = (&core.agents, siblings(found));
+    let capacity = |agent| {
+        agents
+            .loads
+            .hosts
+            .get(agent)
+            .map_or([0.0; 2], |host| host.capacity)
+    };
+    // A smaller host must not shrink the endpoint, and one failure must not take a primary with its replica.
+    (0..2).all(|part| capacity(agent)[part] >= limits(found)[part].min(capacity(from)[part]))
+        && !siblings.contains(&agent)
+        && (!agents.shares_zone(agent, &siblings) || agents.shares_zone(from, &siblings))
+        && agents.accepts(agent, found.name.as_str(), minimum(found))
+        && agents.has_spare(agent, found.name.as_str(), minimum(found))
+        && agents.platforms.objection(agent, found).is_none()
+        && fit(agents, agent, found) == Fit::Good
+        && fitness(core, agent, found) <= Fitness::Unknown
 }

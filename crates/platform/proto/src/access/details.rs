@@ -55,6 +55,8 @@ shown! {
             it.readers.map(|value| format!("readers:{value}")),
             it.max_lag_ms.map(|value| format!("max_lag_ms:{value}")),
             it.standby.map(|value| format!("standby:{value}")),
+            it.autosize.map(|value| format!("autosize:{value}")),
+            it.maintenance_window.map(|it| format!("maintenance_window:{}-{}", it.from_minute, it.to_minute)),
         ];
         fields.into_iter().flatten().reduce(|all, field| all + "," + &field)
     };

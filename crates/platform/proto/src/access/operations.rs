@@ -296,7 +296,7 @@ macro_rules! controller_operations { ($generate:ident) => { $generate! {
     TenantLimits {
         ListLimits(ListLimitsRequest) -> LimitList { Resend, VIEWERS, Never, |r| listed(&r.tenant), tenant }
         SetLimits(SetLimitsRequest) -> LimitsOfTenant
-            { Once, ADMINS, Before, |r| named(&r.tenant, ""), tenant, database_bytes, branches, computes, local_disk_bytes }
+            { Once, ADMINS, Before, |r| named(&r.tenant, ""), tenant, database_bytes, branches, computes, local_disk_bytes, size }
     }
     TenantSettings {
         UpdateTenant(UpdateTenantRequest) -> TenantInfo

@@ -135,6 +135,7 @@ pub fn rule(path: &str) -> Option<Rule> {
         ("ComputePlatforms", "RunPlatformStep") => Some(rule!(CONTROLLERS)),
         ("ComputeUsage", "GetUsage") | ("SettingChecks", "CheckSettings") => Some(rule!(CONTROLLERS)),
         ("EndpointPasswords", "SavePasswords" | "ApplyPasswords") => Some(rule!(CONTROLLERS)),
+        ("SizeHistories", "GetSizeHistory") => Some(rule!(CONTROLLERS)),
         ("HostLoads", "GetHostLoad") | ("ShardLoads", "ListShardLoads") => Some(rule!(CONTROLLERS)),
         // `lakebed recover` delivers keys.
         ("TenantKeys", "SetTenantKeys") => Some(rule!(ADMINS)),

@@ -27,7 +27,7 @@ pub(crate) struct Process {
     pub exit: Exit,
     /// Those of its endpoint when it started.
     pub options: v1::EndpointOptions,
-    pub size: lakebed_proto::resources::Resources,
+    pub size: crate::size::Size,
     /// Cancelled once it has exited.
     pub ended: CancellationToken,
     pub(super) timeline: Option<v1::TimelineRef>,

@@ -10,7 +10,7 @@ use lakebed_proto::v1::{self, EndpointState};
 use tonic::Status;
 
 use super::{Agent, FAILURE_PAUSE, Slot};
-use crate::cgroup::{self, Limits};
+use crate::cgroup;
 use crate::endpoints::run::Run;
 use crate::lock;
 
@@ -129,10 +129,7 @@ impl Agent {
         };
         if let Some(endpoint) = endpoint.filter(|endpoint| run.serves(endpoint)) {
             run.update(endpoint);
-            let limits = Limits::of(&run.options());
-            if !run.process.cgroup.has(limits) {
-                tokio::task::spawn_blocking(move || run.process.cgroup.resize(limits));
-            }
+            run.apply_limits();
             return;
         }
         let agent = self.clone();

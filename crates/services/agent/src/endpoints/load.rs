@@ -46,12 +46,13 @@ impl Loads {
 #[tonic::async_trait]
 impl HostLoads for Loads {
     async fn get_host_load(&self, _: Request<v1::LoadRequest>) -> Result<Response<v1::HostLoad>, Status> {
-        let load = tokio::task::block_in_place(|| self.measure_host());
-        let mut load = load.ok_or_else(|| {
-            Status::failed_precondition("the agent does not have two readings of its host yet")
-        })?;
+        let mut load = tokio::task::block_in_place(|| self.measure_host()).unwrap_or_default();
+        [load.sizing_cpu_millis, load.sizing_memory_bytes] = self.agent.sizing.capacity();
         for (name, slot) in self.agent.slots() {
-            if let Some(run) = slot.run().filter(|run| !run.process.is_pinned()) {
+            let Some(run) = slot.run() else { continue };
+            load.sizes
+                .extend(run.sizing.last().map(|size| (name.clone(), size)));
+            if !run.process.is_pinned() {
                 load.computes.extend(summarize(name, &lock(&run.usage)));
             }
         }

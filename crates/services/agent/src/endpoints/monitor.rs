@@ -312,6 +312,24 @@ impl Monitor {
         .await
     }
 
+    /// Whether `shared_buffers` comes from the sidecar's own file, and thus from the endpoint's size.
+    pub async fn has_derived_buffers(&self, role: &str) -> anyhow::Result<bool> {
+        let query = "select 1::int8 from pg_settings where name = 'shared_buffers' and sourcefile like '%/lakebed.conf'";
+        Ok(self.number(role, query).await?.is_some())
+    }
+
+    /// Whether a reloaded setting waits for a restart.
+    pub async fn has_pending_restart(&self, role: &str) -> anyhow::Result<bool> {
+        let query = "select 1::int8 from pg_settings where pending_restart";
+        Ok(self.number(role, query).await?.is_some())
+    }
+
+    /// The size of Postgres's shared memory, whether or not it has been touched.
+    pub async fn shared_bytes(&self, role: &str) -> anyhow::Result<u64> {
+        let query = "select setting::int8 << 20 from pg_settings where name = 'shared_memory_size'";
+        self.number(role, query).await?.context("no shared_memory_size")
+    }
+
     /// The number of block accesses so far, and the WAL insert LSN, which is 0 on a replica.
     pub async fn statistics(&self, role: &str) -> anyhow::Result<(u64, u64)> {
         self.request(role, TIMEOUT, async |client| {

@@ -388,7 +388,7 @@ async fn replace(
             .map_err(|error| refuse(&format!("{error:#}")))?;
     }
     let (began, mut replacement) = (Instant::now(), v1::ComputeReplacement::default());
-    let (mut crash_before, mut is_unclean) = (None, false);
+    let (mut crash_before, mut is_unclean, mut sized) = (None, false, None);
     let _changing = loop {
         let changing = slot.changing.lock().await;
         if abandoned.is_cancelled() {
@@ -414,6 +414,10 @@ async fn replace(
             Step::Stop(ended) => {
                 tracing::info!(endpoint = name, ?ended, "sessions parked for a handover");
                 (replacement.ended, replacement.previous) = (ended, Some(run.process.options.clone()));
+                if !is_move && run.policy().autosize {
+                    run.process.cgroup.leave_to_successor();
+                    sized = Some(run.clone());
+                }
                 stop(&agent, &slot, &run, pending).await;
                 is_unclean = run.process.info().state() == v1::ComputeState::Failed;
                 lock(&slot.state).succession.by_hand = by_hand;
@@ -436,6 +440,11 @@ async fn replace(
         lock(&slot.state).succession.leaving = Some((endpoint.generation, Instant::now()));
     } else if let Some(previous) = &replacement.previous {
         replacement.failure = start_or_fall_back(&agent, name, &slot, previous).await;
+        match (sized, slot.run()) {
+            (Some(last), Some(next)) => super::sizing::inherit(&last, &next),
+            (Some(last), None) => last.process.cgroup.take_back(),
+            (None, _) => {}
+        }
         if let Some(next) = slot.run() {
             is_unclean |= last_crash(&slot, &next).await != crash_before;
         }

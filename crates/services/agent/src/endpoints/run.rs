@@ -22,6 +22,7 @@ use super::usage;
 use crate::cgroup::Limits;
 use crate::computes::Process;
 use crate::lock;
+use crate::size::Size;
 
 /// Activity is checked this many times in an idle timeout, within these bounds.
 const CHECKS: u32 = 10;
@@ -58,6 +59,7 @@ pub(super) struct Run {
     pub monitor: Monitor,
     pub limits: super::limits::Usage,
     pub usage: Mutex<usage::History>,
+    pub sizing: super::sizing::Sizing,
     started_unix_micros: i64,
     activity: Mutex<Activity>,
     pub samples: Mutex<Samples>,
@@ -98,6 +100,7 @@ impl Run {
             samples: Mutex::default(),
             limits: Default::default(),
             usage: Mutex::default(),
+            sizing: Default::default(),
             activity: Mutex::new(Activity {
                 last: started,
                 sessions: None,
@@ -163,6 +166,25 @@ impl Run {
 
     pub fn options(&self) -> v1::EndpointOptions {
         self.endpoint().options.unwrap_or_default()
+    }
+
+    /// With a range, the minimum is the present size.
+    pub fn cgroup_limits(&self) -> Limits {
+        let mut limits = Limits::of(&self.options());
+        if let Some(size) = self.sizing.granted() {
+            limits.minimum = size
+                .combine(limits.maximum, u64::min)
+                .combine(limits.minimum, u64::max);
+        }
+        limits
+    }
+
+    /// Begins to put them in force, unless they are.
+    pub fn apply_limits(&self) {
+        let (process, limits) = (self.process.clone(), self.cgroup_limits());
+        if !process.cgroup.has(limits) {
+            tokio::task::spawn_blocking(move || process.cgroup.resize(limits));
+        }
     }
 
     /// Whether this compute is of the endpoint as it is now, and not of a namesake or an earlier timeline.
@@ -323,7 +345,7 @@ impl Run {
     }
 
     /// A path of the compute's admin service.
-    async fn admin(&self, path: &str) -> anyhow::Result<String> {
+    pub async fn admin(&self, path: &str) -> anyhow::Result<String> {
         let (status, body) = self.process.admin_get(path, UPKEEP).await?;
         anyhow::ensure!(status.is_success(), "{path} returned {status}");
         Ok(String::from_utf8(body)?)
@@ -394,15 +416,23 @@ impl Run {
         lock(&self.activity).replica = replica;
     }
 
+    /// Whether its next start applies other options or another size.
+    pub fn has_changed_settings(&self) -> bool {
+        let mut options = self.options();
+        let size = Size::of(self.policy(), &options);
+        options
+            .settings
+            .retain(|name, _| name != PASSWORDS_FROM && !is_minimum(name));
+        options.settings != self.process.options.settings || self.process.size.is_outdated_by(size)
+    }
+
     pub fn status(&self) -> v1::EndpointStatus {
-        let (info, mut options, started) = (self.process.info(), self.options(), &self.process.options);
-        options.settings.remove(PASSWORDS_FROM);
+        let (info, options) = (self.process.info(), self.options());
         let mut notices = info.notices;
         notices.extend(self.limits.notices());
-        notices.extend(self.process.cgroup.notices(Limits::of(&options)));
-        options.settings.retain(|name, _| !is_minimum(name));
-        let is_resized = crate::size::of(self.policy(), &options) != self.process.size;
-        if options.settings != started.settings || is_resized {
+        notices.extend(self.process.cgroup.notices(self.cgroup_limits()));
+        notices.extend(self.sizing.notice());
+        if self.has_changed_settings() {
             notices.push(format!(
                 "changed settings apply at the next start: `lakebed endpoint restart {}`, with --handover to keep the connections",
                 self.endpoint().name

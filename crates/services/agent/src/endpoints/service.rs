@@ -23,6 +23,7 @@ use lakebed_proto::v1::pool_logins_server::PoolLoginsServer;
 use lakebed_proto::v1::pool_slots_server::PoolSlotsServer;
 use lakebed_proto::v1::reader_probes_server::ReaderProbesServer;
 use lakebed_proto::v1::setting_checks_server::SettingChecksServer;
+use lakebed_proto::v1::size_histories_server::SizeHistoriesServer;
 use lakebed_proto::v1::standbys_server::StandbysServer;
 use lakebed_proto::v1::supervisor_server::SupervisorServer;
 use lakebed_proto::v1::token_tasks_server::TokenTasksServer;
@@ -77,6 +78,7 @@ impl Agent {
             .add_service(PoolSlotsServer::new(Service(self.clone())))
             .add_service(ReaderProbesServer::new(Service(self.clone())))
             .add_service(super::load::service(self.clone()))
+            .add_service(SizeHistoriesServer::new(Service(self.clone())))
             .add_service(super::sessions::service())
             .add_service(FeedStepsServer::new(super::feeds::Steps(self.clone())))
             .add_service(FeedTasksServer::new(super::feeds::Steps(self.clone())))
@@ -99,6 +101,7 @@ impl Agent {
             () = checks.report(controllers, "agent", self.info.name.clone(), |_| {}) => Ok(()),
             () = super::platform::report(self.clone()) => Ok(()),
             () = super::policies::follow(&self) => Ok(()),
+            () = super::sizing::follow(&self) => Ok(()),
             () = super::feeds::supervise(&self) => Ok(()),
             () = super::kept_files::maintain(&self) => Ok(()),
             () = self.renew_credentials() => Ok(()),

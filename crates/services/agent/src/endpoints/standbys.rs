@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use lakebed_proto::resources::Resources;
 use lakebed_proto::v1::{self, StandbyState};
 use lakebed_scratch::kept::SAVE_LIST_PATH;
 use tokio::sync::Notify;
@@ -16,6 +17,7 @@ use tonic::{Request, Response, Status};
 use super::run::Run;
 use super::service::Service;
 use super::{Agent, FAILURE_PAUSE, credentials, kept_files};
+use crate::cgroup::Limits;
 use crate::computes::Key;
 use crate::lock;
 
@@ -52,6 +54,16 @@ impl Standbys {
         lock(&self.listed)
             .keys()
             .map(|name| credentials::of_standby(name))
+            .collect()
+    }
+
+    /// The minimum of each endpoint.
+    pub fn minimums(&self) -> BTreeMap<String, Resources> {
+        let minimum =
+            |standby: &Standby| Limits::of(&standby.endpoint.options.clone().unwrap_or_default()).minimum;
+        lock(&self.listed)
+            .iter()
+            .map(|(name, standby)| (name.clone(), minimum(standby)))
             .collect()
     }
 

@@ -4,6 +4,7 @@
 
 use std::collections::VecDeque;
 use std::fs;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -45,6 +46,8 @@ struct Charge {
     account: Account,
     until: Instant,
     cpu_micros: u64,
+    /// Its size at the last sample.
+    size: f64,
 }
 
 impl Charge {
@@ -54,6 +57,7 @@ impl Charge {
             account: (tenant, Some(timeline)),
             until: run.started,
             cpu_micros: 0,
+            size: size_of(run),
         })
     }
 
@@ -64,7 +68,27 @@ impl Charge {
         self.cpu_micros += used;
         lakebed_meter::count(self.account, Quantity::ComputeMicros, ran.as_micros() as u64);
         lakebed_meter::count(self.account, Quantity::CpuMicros, used);
+        lakebed_meter::count(
+            self.account,
+            Quantity::SizeMicros,
+            ran.mul_f64(self.size).as_micros() as u64,
+        );
     }
+}
+
+/// One CPU with 4 GiB is a size of 1, and the larger part counts.
+fn size_of(run: &Run) -> f64 {
+    let (policy, limits) = (run.policy(), run.cgroup_limits());
+    let size = if policy.autosize {
+        limits.minimum
+    } else {
+        limits.maximum
+    };
+    let parts = [
+        size.cpu_millis as f64 / 1000.0,
+        size.memory_bytes as f64 / (4u64 << 30) as f64,
+    ];
+    if policy.sized { parts[0].max(parts[1]) } else { 0.0 }
 }
 
 impl Drop for Charge {
@@ -83,7 +107,7 @@ pub(super) async fn record(run: Arc<Run>) {
             size_bytes = run.monitor.size(&run.options().admin_role).await.ok();
         }
         let roots = run.process.cgroup.roots();
-        if let Ok(Some(sample)) = tokio::task::spawn_blocking(move || measure(roots)).await {
+        if let Ok(Some((sample, _))) = tokio::task::spawn_blocking(move || measure(roots, |_| {})).await {
             let mut history = lock(&run.usage);
             if history.len() == MAX_SAMPLES {
                 history.pop_front();
@@ -92,13 +116,15 @@ pub(super) async fn record(run: Arc<Run>) {
         }
         if let Some(charge) = &mut charge {
             charge.advance(lock(&run.usage).back().map_or(0, |sample| sample.cpu_micros));
+            charge.size = size_of(&run);
         }
         tokio::time::sleep(INTERVAL).await;
     }
 }
 
-/// Sums over these processes and their descendants. None if the kernel does not list children.
-fn measure(mut pending: Vec<u32>) -> Option<UsageSample> {
+/// Sums over these processes and their descendants, and also returns the shared part of their memory. `visit` gets the directory of each thread.
+/// None if the kernel does not list children.
+pub(super) fn measure(mut pending: Vec<u32>, mut visit: impl FnMut(&Path)) -> Option<(UsageSample, u64)> {
     fs::metadata("/proc/thread-self/children").ok()?;
     let (mut sample, mut shared) = (UsageSample::default(), 0);
     for _ in 0..MAX_PROCESSES {
@@ -118,6 +144,7 @@ fn measure(mut pending: Vec<u32>) -> Option<UsageSample> {
             .flatten()
             .flatten()
         {
+            visit(&thread.path());
             let children = fs::read_to_string(thread.path().join("children")).unwrap_or_default();
             pending.extend(
                 children
@@ -128,7 +155,7 @@ fn measure(mut pending: Vec<u32>) -> Option<UsageSample> {
     }
     sample.memory_bytes += shared;
     sample.unix_micros = SystemTime::UNIX_EPOCH.elapsed().ok()?.as_micros() as i64;
-    Some(sample)
+    Some((sample, shared))
 }
 
 /// User and system time, including that of children that have exited.

@@ -26,16 +26,19 @@ const MAX_MEMORY_MB: u64 = 16 << 20;
 pub(super) struct Size {
     pub cpu_millis: u64,
     pub memory_bytes: u64,
+    /// The memory from which the shared buffers follow, if the size is a range.
+    pub buffers_for: Option<u64>,
 }
 
 impl Size {
     /// The size that the agent has given this process.
     pub fn inherited() -> anyhow::Result<Option<Size>> {
         let parse = |text: String| {
-            let (cpu, memory) = text.split_once(',')?;
+            let mut numbers = text.split(',').map(str::parse);
             Some(Size {
-                cpu_millis: cpu.parse().ok()?,
-                memory_bytes: memory.parse().ok()?,
+                cpu_millis: numbers.next()?.ok()?,
+                memory_bytes: numbers.next()?.ok()?,
+                buffers_for: numbers.next().transpose().ok()?,
             })
         };
         let text = std::env::var(SIZE_VARIABLE).ok();
@@ -64,7 +67,10 @@ impl SizeDefaults {
         if memory > 0 {
             let connections = configured("max_connections").and_then(|text| text.trim().parse().ok());
             let megabytes = [
-                (SHARED_BUFFERS, memory / 4),
+                (
+                    SHARED_BUFFERS,
+                    size.buffers_for.map_or(memory, |bytes| memory.min(bytes >> 20)) / 4,
+                ),
                 ("effective_cache_size", memory / 4 * 3),
                 // Each of the three autovacuum workers may use as much.
                 ("maintenance_work_mem", (memory / 16).min(2048)),
@@ -201,6 +207,7 @@ mod tests {
             settings.derive_defaults(Size {
                 cpu_millis,
                 memory_bytes: (cpu_millis << 32) / 1000,
+                buffers_for: None,
             });
             write("own.conf", &settings.base_lines());
             let read = Configuration::load(&LocalFiles(&data), Path::new("own.conf"), Path::new(AUTO_FILE));

@@ -38,6 +38,8 @@ function runs(steps) {
 export class TimeChart {
   /** @type {Step[]} */
   #steps = [];
+  /** @type {Step[]} A second, dashed line. */
+  #others = [];
   #from = 0;
   #to = 0;
   #placeholder = "";
@@ -55,9 +57,12 @@ export class TimeChart {
    * @param {Api.Interval[]} intervals
    * @param {[from: number, to: number]} period
    * @param {string} placeholder shown if there is no interval
+   * @param {Api.Interval[]} others to compare with
    */
-  show(intervals, [from, to], placeholder) {
-    this.#steps = intervals.map((it) => ({ from: Date.parse(it.from), to: Date.parse(it.to), value: it.value }));
+  show(intervals, [from, to], placeholder, others = []) {
+    const step = (/** @type {Api.Interval} */ it) => ({ ...it, from: Date.parse(it.from), to: Date.parse(it.to) });
+    this.#steps = intervals.map(step);
+    this.#others = others.map(step);
     this.#from = Math.min(from, to - MIN_SPAN_MS);
     this.#to = to;
     this.#placeholder = placeholder;
@@ -74,19 +79,22 @@ export class TimeChart {
     const { title, meaning, format, max } = this.#options;
     const [steps, cursor] = [this.#steps, this.#cursor];
     const axis = new TimeAxis(this.#from, this.#to, 3);
-    const top = max ?? ceiling(Math.max(0, ...steps.map(({ value }) => value)), this.#options.scale);
+    const values = [...steps, ...this.#others].map(({ value }) => value);
+    const top = max ?? ceiling(Math.max(0, ...values), this.#options.scale);
     const current = (cursor !== undefined && steps.find(({ to }) => to >= cursor)) || steps.at(-1);
     const y = (/** @type {number} */ value) => (100 * (1 - value / top)).toFixed(2);
     const x = (/** @type {number} */ time) => (100 * axis.share(time)).toFixed(2);
-    const shape = (/** @type {Step[]} */ run) => {
+    const shape = (/** @type {Step[]} */ run, /** @type {boolean} */ isOther) => {
       const [first, last] = /** @type {[Step, Step]} */ ([run[0], run.at(-1)]);
       const middles = run.map(({ from, to, value }) => `L${x((from + to) / 2)},${y(value)}`).join("");
       const line = `M${x(first.from)},${y(first.value)}${middles}H${x(last.to)}`;
+      if (isOther) return svg("path", { class: "line other", d: line });
       return [
         svg("path", { class: "area", d: `${line}V100H${x(first.from)}z` }),
         svg("path", { class: "line", d: line }),
       ];
     };
+    const shapes = [steps, this.#others].map((all) => runs(all).map((run) => shape(run, all !== steps)));
     const onkeydown = (/** @type {KeyboardEvent} */ { key }) => {
       const next =
         current && steps[steps.indexOf(current) + Number(key === "ArrowRight") - Number(key === "ArrowLeft")];
@@ -126,7 +134,7 @@ export class TimeChart {
       h(
         "div",
         attributes,
-        svg("svg", { viewBox: "0 0 100 100", preserveAspectRatio: "none" }, runs(steps).map(shape)),
+        svg("svg", { viewBox: "0 0 100 100", preserveAspectRatio: "none" }, shapes),
         marker ?? h("p", {}, this.#placeholder),
       ),
       steps.length > 0 && axis.labels(),

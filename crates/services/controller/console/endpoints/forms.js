@@ -64,6 +64,7 @@ export function editEndpoint(endpoint) {
       idle_timeout_seconds: quantityOf(values, "idle"),
       idle_policy: values.policy,
       size: values.size || null,
+      maintenance_window: values.window || null,
       cpus: number("cpus"),
       min_cpus: number("min_cpus"),
       memory_bytes: quantityOf(values, "memory"),
@@ -94,7 +95,12 @@ export function editEndpoint(endpoint) {
       field(
         "Size",
         input("size", { value: endpoint.size, placeholder: "None" }),
-        "Such as 2 or 2x16GiB. Sets the CPU and memory limits, and Postgres settings at the next start.",
+        "Such as 2, 2x16GiB or the range 0.25..4. Sets the limits, and Postgres settings at the next start.",
+      ),
+      field(
+        "Maintenance window",
+        input("window", { value: endpoint.maintenance_window, placeholder: "Any time" }),
+        "For automatic handovers, in UTC, such as 02:00-04:00.",
       ),
       quantityField("Local disk limit", "local_disk", endpoint.local_disk_bytes, SIZE_UNITS, "No limit"),
       field("Reserved CPUs", numeric("min_cpus", "None")),

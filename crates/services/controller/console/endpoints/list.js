@@ -60,6 +60,8 @@ function item(endpoint, mayManage) {
     isRunning && endpoint.lag_bytes !== null && `replay lag ${bytes(endpoint.lag_bytes)} · `,
     timeout ? `Idle timeout ${duration(timeout)}` : "Always on",
     endpoint.size && ` · size ${endpoint.size}`,
+    endpoint.current_size &&
+      `, now ${endpoint.current_size.cpus} CPUs and ${bytes(endpoint.current_size.memory_bytes)}`,
     endpoint.cpus && ` · CPU limit ${endpoint.cpus}`,
     endpoint.memory_bytes && ` · memory limit ${bytes(endpoint.memory_bytes)}`,
     endpoint.local_disk_bytes && ` · local disk limit ${bytes(endpoint.local_disk_bytes)}`,

@@ -35,7 +35,7 @@ export function limitsCard(tenant, signal) {
 }
 
 /** @param {Api.TenantLimits} limits */
-function limitRows({ database_bytes, branches, computes, local_disk_bytes, running, usage }) {
+function limitRows({ database_bytes, branches, computes, local_disk_bytes, size, running, usage }) {
   /** @type {(name: string, limit: number | null, format: (value: number) => string, meaning: Child) => Child} */
   const row = (name, limit, format, meaning) =>
     setting(`${name}: ${limit ? format(limit) : "no limit"}`, meaning, null);
@@ -44,6 +44,7 @@ function limitRows({ database_bytes, branches, computes, local_disk_bytes, runni
     row("Branches", branches, integer, "Including the backups that restores leave."),
     row("Computes", computes, integer, ["Running endpoints", running.length > 0 && `: ${running.join(", ")}`, "."]),
     row("Default local disk", local_disk_bytes, bytes, "Of a new branch or endpoint whose parent has no such limit."),
+    setting(`Default size: ${size ?? "none"}`, "Of a new branch or endpoint that is given no limits.", null),
     usage.length > 0 && usageTable(usage),
   ];
 }
@@ -76,6 +77,7 @@ function changeLimits(route, limits) {
     const body = edits(limits, {
       database_bytes: quantityOf(values, "database"),
       local_disk_bytes: quantityOf(values, "local_disk"),
+      size: values.size || null,
       branches: values.branches ? Number(values.branches) : null,
       computes: values.computes ? Number(values.computes) : null,
     });
@@ -92,6 +94,7 @@ function changeLimits(route, limits) {
       { class: "pair" },
       quantityField("Database size", "database", limits.database_bytes, SIZE_UNITS, "No limit"),
       quantityField("Default local disk", "local_disk", limits.local_disk_bytes, SIZE_UNITS, "No limit"),
+      field("Default size", input("size", { value: limits.size, placeholder: "None" }), "Such as 2 or 0.25..4."),
       field("Branches", number("branches")),
       field("Computes", number("computes")),
     ),

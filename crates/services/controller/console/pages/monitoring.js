@@ -17,8 +17,31 @@ import { card, empty, notice, prose, select } from "../ui/widgets.js";
 /** @import { ChartOptions } from "../charts/time-chart.js" */
 /**
  * @template T
- * @typedef {ChartOptions & { of: (data: T) => Api.Interval[], absent?: (data: T) => string | false }} Series
+ * @typedef {(data: T) => Api.Interval[]} Line
  */
+/**
+ * @template T
+ * @typedef {ChartOptions & { of: Line<T>, against?: Line<T>, absent?: (data: T) => string | false }} Series
+ */
+
+/** @type {Series<Api.Usage>[]} */
+const SIZE = [
+  {
+    title: "Reserved CPUs",
+    meaning: "Dashed: used or waited for",
+    format: decimal,
+    of: (it) => it.reserved_cpus,
+    against: (it) => it.demand_cpus,
+  },
+  {
+    title: "Reserved memory",
+    meaning: "Dashed: in use, with the working set",
+    format: bytes,
+    scale: "bytes",
+    of: (it) => it.reserved_memory_bytes,
+    against: (it) => it.demand_memory_bytes,
+  },
+];
 
 /** @type {Series<Api.Activity>[]} */
 const ACTIVITY = [
@@ -48,7 +71,8 @@ const ACTIVITY = [
  * @param {Api.Endpoint} endpoint
  * @returns {Series<Api.Usage>[]}
  */
-const usage = ({ cpus, memory_bytes: memory }) => [
+const usage = ({ cpus, memory_bytes: memory, size }) => [
+  ...(size?.includes("..") ? SIZE : []),
   {
     title: "Connections",
     meaning: "Sessions in Postgres",
@@ -134,8 +158,8 @@ function charts(endpoint, route, series, signal) {
       .flatMap((time) => (time ? Date.parse(time) : []));
     if (times.length === 0) times.push(Date.now());
     const reason = endpoint().state === "running" ? "Collecting samples" : "The compute is not running";
-    for (const { chart, of, absent } of drawn)
-      chart.show(of(data), [Math.min(...times), Math.max(...times)], absent?.(data) || reason);
+    for (const { chart, of, against, absent } of drawn)
+      chart.show(of(data), [Math.min(...times), Math.max(...times)], absent?.(data) || reason, against?.(data));
   });
   return once(watch, () => [
     mirror(watch, ({ error }) => error && notice("warn", prose(error))),

@@ -75,9 +75,16 @@ pub async fn create_with_policy(
     initial.local_disk_bytes = crate::work::followers::decide(controller, |_, state, tables| {
         inheritance::local_disk(state, tables, tenant, timeline)
     });
-    let policy = endpoints::policy::changed(initial, policy)?;
+    let (has_size, mut policy) = (
+        policy.sized.is_some(),
+        endpoints::policy::changed(initial, policy)?,
+    );
     let change = policies::with_standby(controller, timeline, policy, request.options.clone())?;
-    let options = endpoints::changed(inherited.clone(), change)?;
+    let mut options = endpoints::changed(inherited.clone(), change)?;
+    policies::check_range(controller, policy, None, &options)?;
+    if !has_size {
+        inheritance::default_size(&controller.raft.tables(), tenant, &mut options, &mut policy);
+    }
     check_endpoint_settings(controller, (tenant, timeline), &inherited.settings, &options).await?;
     let mode = match (v1::EndpointMode::try_from(request.mode), request.at) {
         (Ok(v1::EndpointMode::Unspecified | v1::EndpointMode::Primary), None) => Mode::Primary,
@@ -209,7 +216,8 @@ pub async fn update_with_policy(
         let found = controller.find_endpoint(state, &request.name)?;
         let present = controller.raft.tables().policies().of(found);
         let policy = endpoints::policy::changed(present, request.policy.unwrap_or_default())?;
-        let change = policies::with_standby(controller, found.timeline.0, policy, request.change)?;
+        let mut change = policies::with_standby(controller, found.timeline.0, policy, request.change)?;
+        policies::leave_range(present, policy, &mut change);
         let options = endpoints::changed(found.endpoint.options(), change)?;
         policies::check_reader(controller, found, Some(&options))?;
         Ok((
@@ -221,6 +229,12 @@ pub async fn update_with_policy(
         ))
     });
     let (name, branch, (before, options), present, policy) = found.await?;
+    policies::check_range(
+        controller,
+        policy,
+        present.1.autosize.then_some(&before),
+        &options,
+    )?;
     check_endpoint_settings(controller, branch, &before.settings, &options).await?;
     let minimum = Resources::minimum(|name| options.settings.get(name));
     await_reservations(controller, minimum).await;

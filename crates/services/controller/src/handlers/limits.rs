@@ -1,14 +1,21 @@
 //! The limits of tenants.
 
 use lakebed_auth::Principal;
+use lakebed_controller_core::Leader;
+use lakebed_controller_core::balance::sizes::check_top;
 use lakebed_controller_core::limits::{self, Occasion};
+use lakebed_placement::State;
 use lakebed_placement::limits::LimitChange;
-use lakebed_placement::replicated::TableChange;
+use lakebed_placement::policies::SizeRange;
+use lakebed_placement::replicated::{TableChange, Tables};
+use lakebed_proto::resources::Resources;
 use lakebed_proto::v1;
+use lakebed_types::TenantId;
 use tonic::{Code, Status};
 
 use super::lists;
 use crate::base::controller::Controller;
+use crate::base::wire::endpoints::size::Size;
 use crate::base::{Result, wire};
 use crate::work::Log;
 use crate::work::followers::decide;
@@ -40,7 +47,7 @@ pub async fn list_limits(
             v1::LimitList::default(),
         );
         (list.tenants, list.next_page_token) = lists::page(items, PAGE_SIZE, &request.page_token, |id| {
-            limits::describe(core, state, tables, id)
+            describe(core, state, tables, id)
         });
         Ok(list)
     })
@@ -54,6 +61,28 @@ pub(super) fn checked(limit: Option<v1::NewLimit>, least: u64, rule: &str) -> Re
         }
         value => Ok(value.map(Option::unwrap_or_default)),
     }
+}
+
+fn describe(core: &Leader, state: &State, tables: &Tables, tenant: TenantId) -> v1::LimitsOfTenant {
+    let mut info = limits::describe(core, state, tables, tenant);
+    info.size = tables
+        .limits()
+        .of(tenant)
+        .size
+        .map(|size| Size(size).to_string())
+        .unwrap_or_default();
+    info
+}
+
+fn default_size(controller: &Controller, text: &str) -> Result<Option<SizeRange>> {
+    if text.is_empty() {
+        return Ok(None);
+    }
+    let Size(size) = text.parse().map_err(Status::invalid_argument)?;
+    if size.bottom.is_some() {
+        check_top(&controller.core(), Resources::new(size.top[0], size.top[1]))?;
+    }
+    Ok(Some(size))
 }
 
 pub async fn set_limits(
@@ -72,6 +101,11 @@ pub async fn set_limits(
         computes: checked(request.computes, 1, "computes must be at least 1")?,
         running: controller.decide(|core, state| limits::active(core, state, tenant)),
     };
+    let size = request
+        .size
+        .as_deref()
+        .map(|text| default_size(controller, text))
+        .transpose()?;
     if let Some(bytes) = checked(
         request.local_disk_bytes,
         128 << 20,
@@ -80,13 +114,17 @@ pub async fn set_limits(
         log.commit_table(TableChange::Limits(tenant, LimitChange::LocalDisk(bytes)))
             .await?;
     }
+    if let Some(size) = size.filter(|size| *size != controller.raft.tables().limits().of(tenant).size) {
+        log.commit_table(TableChange::Limits(tenant, LimitChange::Size(size)))
+            .await?;
+    }
     let was_unlimited = controller.raft.tables().limits().of(tenant).computes == 0;
     log.commit_table(TableChange::Limits(tenant, change)).await?;
     if was_unlimited {
         settle(controller, tenant, Occasion::NewLimit).await;
     }
     Ok(decide(controller, |core, state, tables| {
-        limits::describe(core, state, tables, tenant)
+        describe(core, state, tables, tenant)
     }))
 }
 

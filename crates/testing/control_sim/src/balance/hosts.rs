@@ -1,5 +1,7 @@
 //! Agents whose computes compete for processors and memory. A compute takes its demand along, and uses more where it can.
 
+mod sizes;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -50,6 +52,7 @@ struct Compute {
     has_opted_in: bool,
     is_blocked: bool,
     attempts: usize,
+    sizer: Option<lakebed_sizing::Sizer>,
 }
 
 struct World {
@@ -97,6 +100,7 @@ impl World {
                     has_opted_in,
                     is_blocked: false,
                     attempts: 0,
+                    sizer: None,
                 },
             );
         }
@@ -147,6 +151,7 @@ impl World {
             own.memory_bytes = (compute.demand[1] * CAPACITY[1]) as u64;
             load.computes.push(own);
         }
+        self.report_sizes(host, &mut load);
         load
     }
 
@@ -193,6 +198,9 @@ impl World {
         let is_changed = !compute.is_blocked;
         if is_changed {
             compute.host = to;
+            if let Some(sizer) = &mut compute.sizer {
+                sizes::hand_over(sizer, order.to != order.from);
+            }
         }
         if self.forgets_moves {
             return self.apply(assignment);
@@ -207,7 +215,10 @@ impl World {
         };
         let mut operation = Operation::new(OperationId(self.random.random()), branch, Kind::Handover(own), 1);
         (operation.phase, operation.is_changed) = (Phase::Ended, is_changed);
-        let change = OperationChange::new(operation, is_changed.then(|| Effect::of(assignment)));
+        let change = OperationChange::new(
+            operation,
+            (is_changed && order.to != order.from).then(|| Effect::of(assignment)),
+        );
         self.store(TableChange::Operation(Box::new(change)));
     }
 }

@@ -221,7 +221,7 @@ fn the_policy_of_an_endpoint_keeps_its_bytes() {
         local_disk_bytes: 1 << 30,
         readers: 1,
         max_lag_ms: Some(5000),
-        standby: false,
+        ..Policy::default()
     };
     let change = PolicyChange::of(whole.state().endpoints().next().unwrap(), policy);
     let entry = entry(TableChange::Policy(change.into()));
@@ -231,6 +231,31 @@ fn the_policy_of_an_endpoint_keeps_its_bytes() {
         "controller-policies-9.jsonl",
         [entry.encode().unwrap(), rows].into_iter(),
     );
+}
+
+#[test]
+fn ranges_and_windows_keep_their_bytes() {
+    use crate::limits::LimitChange;
+    use crate::policies::{Policy, PolicyChange, SizeRange};
+
+    let (mut whole, mut policy) = (cluster(), Policy::default());
+    (policy.autosize, policy.maintenance_window) = (true, Some([23 * 60, 90]));
+    let hours = [0, 1, 2, 22, 23, 24].map(|hour| policy.permits_handover(hour * 3_600_000_000));
+    assert_eq!(hours, [true, true, false, false, true, true]);
+    let size = SizeRange::new(Some([250, 1 << 30]), [4000, 16 << 30]);
+    let mut lines = Vec::new();
+    let policy = PolicyChange::of(whole.state().endpoints().next().unwrap(), policy);
+    for change in [
+        TableChange::Policy(policy.into()),
+        TableChange::Limits(tenant_id(1), LimitChange::Size(Some(size))),
+    ] {
+        assert_eq!(change.format(), 11);
+        assert_eq!(whole.apply(&entry(change.clone())), Ok(Outcome::Applied));
+        lines.push(entry(change).encode().unwrap());
+    }
+    assert_eq!(Replicated::decode(&whole.encode().unwrap()).unwrap(), whole);
+    lines.push(serde_json::to_vec(&(whole.tables.policies(), whole.tables.limits())).unwrap());
+    golden("controller-sizes-11.jsonl", lines.into_iter());
 }
 
 #[test]

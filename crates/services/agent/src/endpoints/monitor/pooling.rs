@@ -67,7 +67,7 @@ impl Monitor {
         Ok(found)
     }
 
-    async fn number(&self, role: &str, query: &str) -> anyhow::Result<Option<u64>> {
+    pub(super) async fn number(&self, role: &str, query: &str) -> anyhow::Result<Option<u64>> {
         self.request(role, TIMEOUT, async |client| {
             let rows = client.query_typed(query, &[]).await?;
             rows.first()

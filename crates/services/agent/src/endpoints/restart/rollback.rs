@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 
 use lakebed_pghost::supervision::{Revert, Scope};
 use lakebed_proto::reason::Reason;
-use lakebed_proto::resources::Resources;
 use lakebed_proto::v1;
 use tonic::{Code, Status};
 
@@ -28,7 +27,7 @@ pub(super) struct Rollback {
     pub admin_role: Option<String>,
     /// `None` if the files have not changed since its start.
     pub revert: Option<Revert>,
-    pub size: Resources,
+    pub size: crate::size::Size,
     /// The new options have yet to be tried. The files stay as they are meanwhile.
     pub is_first_start: bool,
 }

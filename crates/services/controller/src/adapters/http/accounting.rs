@@ -93,7 +93,9 @@ pub struct UsageFigures {
     pub compute_seconds: Option<f64>,
     /// Their processor time.
     pub cpu_seconds: Option<f64>,
-    /// Both times are lower bounds.
+    /// The time for which they ran, times their sizes. One CPU with 4 GiB is a size of 1, and an endpoint without a size counts as 0.
+    pub size_hours: Option<f64>,
+    /// These three are lower bounds.
     pub compute_partial: bool,
 }
 
@@ -137,6 +139,7 @@ impl From<v1::UsageFigures> for UsageFigures {
             requests_partial: it.requests_partial,
             compute_seconds: seconds(counts.compute_micros),
             cpu_seconds: seconds(counts.cpu_micros),
+            size_hours: seconds(counts.size_micros).map(|seconds| seconds / 3600.0),
             compute_partial: it.compute_partial,
         }
     }

@@ -22,6 +22,7 @@ use super::values::{self, NewName, Page, Point};
 use super::{Answer, Api};
 use crate::base::wire::endpoints::options::{EndpointOptions, OptionsView};
 use crate::base::wire::endpoints::policy::PolicyView;
+use crate::base::wire::endpoints::size::CurrentSize;
 use crate::base::wire::values::{text, time, word};
 
 super::rules::routes! {
@@ -68,6 +69,8 @@ pub struct Endpoint {
     #[serde(flatten)]
     #[schema(inline)]
     policy: PolicyView,
+    /// Null unless it has a range of sizes and runs. It can be 15 seconds old.
+    current_size: Option<CurrentSize>,
     /// Null without a standby.
     standby_status: Option<Standby>,
     agent: Option<String>,
@@ -136,6 +139,11 @@ impl Endpoint {
             .lines()
             .into_iter()
             .chain(self.policy.lines())
+            .chain(
+                self.current_size
+                    .iter()
+                    .map(|it| ("current size", it.to_string())),
+            )
             .chain(self.standby_status.iter().map(|it| ("standby", it.text())))
             .collect()
     }
@@ -180,6 +188,7 @@ impl Endpoint {
             portable_read_only_connection: portable(readers, false),
             portable_pooled_read_only_connection: portable(readers, true),
             reader_of: text(known.reader_of),
+            current_size: known.size.map(CurrentSize::from),
             standby_status: known.standby.map(Standby::new),
             policy: PolicyView::new(known.policy.unwrap_or_default(), &options),
             mode: word(info.mode().as_str_name()),
@@ -195,7 +204,11 @@ impl Endpoint {
             },
             awake_because: status.awake_because,
             message: text(status.message),
-            notices: status.notices,
+            notices: status
+                .notices
+                .into_iter()
+                .chain(text(known.size_notice))
+                .collect(),
             connections: status.connections,
             starts: status.starts,
             started: time(status.started_unix_micros),

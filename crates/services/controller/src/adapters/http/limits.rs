@@ -9,6 +9,7 @@ use utoipa::ToSchema;
 
 use super::values::TenantPath;
 use super::{Answer, Api};
+use crate::base::wire::endpoints::size::Size;
 use crate::base::wire::fields;
 use crate::base::wire::values::text;
 
@@ -47,6 +48,8 @@ pub struct TenantLimits {
     computes: Option<u64>,
     /// Of a new branch or endpoint whose parent has no such limit.
     local_disk_bytes: Option<u64>,
+    /// Of a new branch or endpoint that is given no limits, such as `2x8GiB` or `0.25x1GiB..4x16GiB`.
+    size: Option<String>,
     /// The 100 fullest.
     usage: Vec<LimitUsage>,
     /// The first 100 endpoints that count towards `computes`.
@@ -68,6 +71,7 @@ impl From<v1::LimitsOfTenant> for TenantLimits {
             branches: limit(info.branches),
             computes: limit(info.computes),
             local_disk_bytes: limit(info.local_disk_bytes),
+            size: text(info.size),
             usage: info.uses.into_iter().map(usage).collect(),
             running: info.running,
         }
@@ -104,6 +108,10 @@ struct LimitChanges {
     #[schema(value_type = Option<u64>, minimum = 134217728)]
     #[serde(default, deserialize_with = "fields::present")]
     local_disk_bytes: Option<Option<u64>>,
+    /// Of a new branch or endpoint that is given no limits.
+    #[schema(value_type = Option<String>, example = "0.25..4")]
+    #[serde(default, deserialize_with = "fields::present")]
+    size: Option<Option<Size>>,
 }
 
 /// Change a tenant's limits. Nothing that exceeds them is stopped or deleted.
@@ -119,6 +127,9 @@ async fn update_limits(
     request.branches = changes.branches.map(limit);
     request.local_disk_bytes = changes.local_disk_bytes.map(limit);
     request.computes = changes.computes.map(limit);
+    request.size = changes
+        .size
+        .map(|size| size.map(|size| size.to_string()).unwrap_or_default());
     Ok(Json(
         lakebed_control_client::policies::set_limits(api.channel().await?, request)
             .await?

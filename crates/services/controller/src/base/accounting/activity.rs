@@ -54,6 +54,10 @@ impl Activity {
         let since = reading.complete_since_unix_micros;
         let time = rfc3339::format(since - since % 1_000_000);
         self.add_gap(source, since, &format!("{node} has counts only since {time}"));
+        if source == Source::Agent && !reading.counts_sizes && !reading.rows.is_empty() {
+            let text = format!("size-hours may be too low: {node} is too old to count them");
+            self.gaps.push((i64::MAX, text));
+        }
         let mut changed = BTreeMap::<TenantId, i64>::new();
         for row in &reading.rows {
             let (Ok(tenant), Some(counts)) = (TenantId::from_slice(&row.tenant), row.counts) else {
@@ -73,6 +77,7 @@ impl Activity {
                 sum.deletes += counts.deletes;
                 sum.compute_micros += counts.compute_micros;
                 sum.cpu_micros += counts.cpu_micros;
+                sum.size_micros += counts.size_micros;
             }
         }
         for (tenant, last) in changed {

@@ -288,6 +288,9 @@ fn a_restart_makes_counts_partial_only_for_earlier_branches_and_periods() {
         );
         assert_eq!(activity.gaps(created).count(), usize::from(is_partial));
     }
+    let mut activity = Activity::since(60);
+    activity.add(Source::Agent, "agent a1", &reading);
+    assert!(activity.gaps(60).any(|text| text.contains("size-hours")));
 }
 
 #[test]

@@ -2,7 +2,8 @@
 
 pub mod options;
 pub mod policy;
-mod size;
+pub mod size;
+mod window;
 
 use lakebed_controller_core::operations::compat::is_reserved;
 use lakebed_placement::Timeline;

@@ -1,12 +1,14 @@
 //! The policies and readers of endpoints, as clients, agents and gateways read them.
 
 use lakebed_auth::Principal;
+use lakebed_controller_core::balance::sizes;
 use lakebed_controller_core::standby;
 use lakebed_placement::State;
 use lakebed_placement::endpoint::{Located, Options};
 use lakebed_placement::policies::{Policies, Policy, with_access_of};
 use lakebed_placement::replicated::Tables;
 use lakebed_proto::endpoint_policy::MAX_NAMES;
+use lakebed_proto::resources::{MIN_CPU_MILLIS, MIN_MEMORY_BYTES, Resources};
 use lakebed_proto::v1;
 use lakebed_types::TimelineId;
 use tonic::{Response, Status};
@@ -14,6 +16,7 @@ use tonic::{Response, Status};
 use crate::base::Result;
 use crate::base::controller::Controller;
 use crate::base::wire::endpoints::policy::to_wire;
+use crate::base::wire::endpoints::size::SMALLEST;
 use crate::handlers::owners::Owner;
 use crate::work::Log;
 use crate::work::endpoints::policy_of;
@@ -44,6 +47,10 @@ pub async fn list(
             if info.policy.is_some_and(|it| it.standby) {
                 let known = controller.core().standbys.all().get(&info.name).cloned();
                 info.standby = known.or_else(|| Some(standby::status(v1::StandbyState::Warming, "", "")));
+            }
+            if info.policy.is_some_and(|it| it.autosize) {
+                let (size, notice) = sizes::status(&controller.core(), found);
+                (info.size, info.size_notice) = (size, notice.unwrap_or_default());
             }
             list.endpoints.push(info);
         }
@@ -110,8 +117,12 @@ pub async fn resolve_readers(controller: &Controller, name: &str) -> Result<v1::
 pub fn attach(controller: &Controller, info: v1::EndpointInfo) -> Result<Response<v1::EndpointInfo>> {
     let state = controller.raft.state();
     let found = controller.find_endpoint(&state, &info.name)?;
+    let mut policy = policy_for_agent(&state, &controller.raft.tables(), found);
+    if policy.autosize {
+        policy.buffers_for_bytes = sizes::buffers_for(&controller.core(), found);
+    }
     let mut response = Response::new(info);
-    policy_for_agent(&state, &controller.raft.tables(), found).write(response.metadata_mut());
+    policy.write(response.metadata_mut());
     Ok(response)
 }
 
@@ -156,4 +167,46 @@ pub(super) fn with_standby(
         ));
     }
     Ok(change)
+}
+
+/// Has a change that ends a range remove its bottom too.
+pub(super) fn leave_range(before: Policy, policy: Policy, change: &mut v1::EndpointChange) {
+    if before.autosize && !policy.autosize {
+        change
+            .unset
+            .extend([MIN_CPU_MILLIS, MIN_MEMORY_BYTES].map(str::to_owned));
+    }
+}
+
+/// Refuses a range that lacks an end, or whose new top no agent can hold. `before` has the options of the present range.
+pub(super) fn check_range(
+    controller: &Controller,
+    policy: Policy,
+    before: Option<&Options>,
+    options: &Options,
+) -> Result<()> {
+    let ends_of = |options: &Options| {
+        [
+            Resources::minimum(|name| options.settings.get(name)),
+            Resources::new(options.cpu_millis.into(), options.memory_bytes),
+        ]
+    };
+    let (before, ends @ [_, top]) = (before.map(ends_of), ends_of(options));
+    // A rollback may have removed the memory limit, which must not block other changes.
+    if !policy.autosize || before == Some(ends) {
+        return Ok(());
+    }
+    if !policy.sized
+        || ends
+            .iter()
+            .any(|end| end.cpu_millis < SMALLEST[0] || end.memory_bytes < SMALLEST[1])
+    {
+        return Err(Status::failed_precondition(
+            "a range of sizes needs both minimums and both limits, of at least 0.1 CPUs and 256MiB; end it with --size none, or give another size",
+        ));
+    }
+    match before.is_some_and(|[_, before]| top.fits(before)) {
+        true => Ok(()),
+        false => sizes::check_top(&controller.core(), top),
+    }
 }

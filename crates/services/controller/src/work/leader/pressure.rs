@@ -76,9 +76,14 @@ async fn carry_out(controller: &Controller, order: Move) {
         ..Default::default()
     };
     if let Err(status) = hand_over_for(controller, request, None, Some(&order)).await {
-        return tracing::info!(endpoint, %from, %to, error = status.message(), "cannot move an endpoint off a busy host");
+        return tracing::info!(endpoint, %from, %to, error = status.message(), "an automatic handover has failed");
     }
     let tenant = controller.decide(|core, state| Some(core.index.find(state, endpoint).ok()?.tenant.0));
     let details = format!("endpoint={endpoint} from={from} to={to} reason={reason}");
-    controller.audit_own("MoveEndpoint", &details, tenant).await;
+    let action = if to == from {
+        "ResizeBuffers"
+    } else {
+        "MoveEndpoint"
+    };
+    controller.audit_own(action, &details, tenant).await;
 }

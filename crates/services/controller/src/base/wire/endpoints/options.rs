@@ -29,6 +29,7 @@ use tonic::Status;
 use utoipa::ToSchema;
 
 use super::size::Size;
+use super::window::Window;
 use crate::base::wire::fields::{positive, present};
 
 const MAX_ITEMS: usize = 100;
@@ -105,8 +106,11 @@ pub struct EndpointOptions {
     #[arg(help = "Superuser as which the agent checks sessions and passwords. Initially `postgres`")]
     admin_role: Option<String>,
     /// Sets `cpus` and `memory_bytes`, and derives Postgres settings from them: `2` (with 4 GiB for each CPU) or `2x16GiB`.
+    /// A range such as `0.25..4` also sets the minimums, and the reservation then follows the demand.
     #[arg(long, value_name = "CPUS[xMEMORY]", value_parser = limit(|size: Size| size))]
-    #[arg(help = "Limits, and Postgres settings to match: 2 (2 CPUs, 8GiB), 2x16GiB, or `none`")]
+    #[arg(
+        help = "Limits, and Postgres settings to match: 2 (2 CPUs, 8GiB), 2x16GiB, a range such as 0.25..4, or `none`"
+    )]
     #[serde(default, deserialize_with = "present")]
     #[schema(value_type = Option<String>, example = "2")]
     size: Option<Limit<Size>>,
@@ -114,6 +118,12 @@ pub struct EndpointOptions {
     #[arg(long, value_name = "on|off", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     #[arg(help = "Hand it over to another agent when its host is overloaded. Initially off")]
     auto_move: Option<bool>,
+    /// The time of each day, in UTC, at which automatic handovers may begin.
+    #[arg(long, value_name = "HH:MM-HH:MM", value_parser = limit(|window: Window| window))]
+    #[arg(help = "Begin automatic handovers only between these times in UTC, or `none`. Initially any time")]
+    #[serde(default, deserialize_with = "present")]
+    #[schema(value_type = Option<String>, example = "02:00-04:00")]
+    maintenance_window: Option<Limit<Window>>,
     /// Limit on its compute's local files, including unlogged tables and temporary files.
     #[arg(long = "local-disk", value_name = "SIZE", value_parser = limit(|Bytes(bytes)| bytes))]
     #[arg(help = "Limit on its compute's local files, such as 20GiB, or `none`")]
@@ -174,9 +184,21 @@ impl EndpointOptions {
                 );
             }
             policy.sized = Some(size.is_some());
-            self.cpus = Some(size.map(|size| f64::from(size.cpu_millis) / 1000.0));
-            self.memory_bytes = Some(size.map(|size| size.memory_bytes));
+            self.cpus = Some(size.map(|Size(size)| size.top[0] as f64 / 1000.0));
+            self.memory_bytes = Some(size.map(|Size(size)| size.top[1]));
+            if let Some([cpu_millis, bytes]) = size.and_then(|Size(size)| size.bottom) {
+                if self.min_cpus.is_some() || self.min_memory_bytes.is_some() {
+                    return Err(
+                        "a range of sizes sets the minimums; give a range or those minimums".to_owned(),
+                    );
+                }
+                policy.autosize = Some(true);
+                (self.min_cpus, self.min_memory_bytes) =
+                    (Some(Some(cpu_millis as f64 / 1000.0)), Some(Some(bytes)));
+            }
         }
+        let window = self.maintenance_window.take();
+        policy.maintenance_window = window.map(|window| window.map(Window::to_wire).unwrap_or_default());
         let take = |name, given: &mut Option<Limit<u64>>, unit| {
             let scale = |limit| positive(name, limit).map(|value: u64| value.saturating_mul(unit));
             given.take().map(scale).transpose()

@@ -9,6 +9,7 @@ use tonic::Status;
 use utoipa::ToSchema;
 
 use super::size::Size;
+use super::window::Window;
 
 const DAY_MS: u64 = 86_400_000;
 
@@ -16,6 +17,8 @@ pub fn to_wire(policy: Policy) -> v1::EndpointPolicy {
     let mut wire = v1::EndpointPolicy::default();
     wire.hang_timeout_ms = policy.hang_timeout_ms;
     wire.sized = policy.sized;
+    wire.autosize = policy.autosize;
+    wire.maintenance_window = policy.maintenance_window.map(|it| Window(it).to_wire());
     wire.auto_move = policy.auto_move;
     wire.local_disk_bytes = policy.local_disk_bytes;
     wire.standby = policy.standby;
@@ -49,6 +52,13 @@ pub fn changed(mut policy: Policy, change: v1::EndpointPolicyChange) -> Result<P
     }
     policy.hang_timeout_ms = change.hang_timeout_ms.or(policy.hang_timeout_ms);
     policy.sized = change.sized.unwrap_or(policy.sized);
+    // A client of an earlier release knows only fixed sizes.
+    policy.autosize = change
+        .autosize
+        .unwrap_or(policy.autosize && change.sized.is_none());
+    if let Some(window) = change.maintenance_window {
+        policy.maintenance_window = Window::from_wire(window)?.map(|Window(minutes)| minutes);
+    }
     policy.auto_move = change.auto_move.unwrap_or(policy.auto_move);
     policy.local_disk_bytes = change.local_disk_bytes.unwrap_or(policy.local_disk_bytes);
     policy.standby = change.standby.unwrap_or(policy.standby);
@@ -60,9 +70,11 @@ pub fn changed(mut policy: Policy, change: v1::EndpointPolicyChange) -> Result<P
 /// The further options that an endpoint has.
 #[derive(Serialize, ToSchema)]
 pub struct PolicyView {
-    /// Such as `2x8GiB`, if Postgres settings are derived from both limits.
+    /// Such as `2x8GiB`, if Postgres settings are derived from both limits, or a range such as `0.25x1GiB..4x16GiB`.
     size: Option<String>,
     auto_move: bool,
+    /// In UTC; null for any time.
+    maintenance_window: Option<String>,
     standby: bool,
     local_disk_bytes: Option<u64>,
     /// Null if a hung compute is not replaced.
@@ -74,12 +86,11 @@ pub struct PolicyView {
 
 impl PolicyView {
     pub fn new(policy: v1::EndpointPolicy, options: &v1::EndpointOptions) -> PolicyView {
-        let size = Size {
-            cpu_millis: options.cpu_millis,
-            memory_bytes: options.memory_bytes,
-        };
         PolicyView {
-            size: (policy.sized && size.cpu_millis != 0 && size.memory_bytes != 0).then(|| size.to_string()),
+            size: Size::of(policy, options).map(|size| size.to_string()),
+            maintenance_window: policy
+                .maintenance_window
+                .map(|it| Window([it.from_minute, it.to_minute]).to_string()),
             auto_move: policy.auto_move,
             standby: policy.standby,
             local_disk_bytes: (policy.local_disk_bytes != 0).then_some(policy.local_disk_bytes),
@@ -99,6 +110,12 @@ impl PolicyView {
         let lines = [
             ("size", self.size.clone()),
             ("auto move", self.auto_move.then(|| "on".to_owned())),
+            (
+                "maintenance",
+                self.maintenance_window
+                    .as_ref()
+                    .map(|window| format!("{window} UTC")),
+            ),
             (
                 "local disk",
                 self.local_disk_bytes.map(|bytes| HumanBytes(bytes).to_string()),
