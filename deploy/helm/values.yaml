@@ -65,6 +65,7 @@ agent:
   keptFiles: 2GiB                         # for all stopped computes; with the caches, within ephemeral-storage or cacheVolume
   # cacheVolume: {size: 100Gi}            # instead of the node's disk; deleted with its pod; also takes storageClass
   sharedMemory: 2Gi                       # 1 MiB for each GiB of relations
+  # runtimeClassName: cgroup-writable     # a runtime that lets agents enforce the limits of endpoints
 
 gateway:
   # replicas: 3                           # default: 3, or 2 with ClusterIP

@@ -70,6 +70,10 @@ spec:
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             - name: LAKEBED_ZONE
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
+            - name: LAKEBED_CPU_REQUEST  # the sizes of endpoints with a range stay within the requests
+              valueFrom: {resourceFieldRef: {resource: requests.cpu, divisor: 1m}}
+            - name: LAKEBED_MEMORY_REQUEST
+              valueFrom: {resourceFieldRef: {resource: requests.memory, divisor: "1"}}
             - name: LAKEBED_DRAIN_ON_STOP  # hands its endpoints over to other agents
               value: 300s
             - name: LAKEBED_KEPT_FILES_BYTES  # with the caches, within the request for ephemeral storage

@@ -16,7 +16,7 @@ imagePullSecrets:
   - name: {{ quote . }}
   {{- end }}
 {{- end }}
-{{- with pick .values "nodeSelector" "tolerations" }}
+{{- with pick .values "nodeSelector" "tolerations" "runtimeClassName" }}
 {{ toYaml . }}
 {{- end }}
 topologySpreadConstraints:
@@ -61,7 +61,10 @@ containers:
       - {name: LAKEBED_CONNECT, value: "lakebed://controller-0:7000,controller-1:7000,controller-2:7000"}
       - {name: LAKEBED_CREDENTIALS, value: /etc/lakebed-credentials}
       {{- end }}
-      {{- if eq .role "pageserver" }}
+      {{- if $isAgent }}
+      - {name: LAKEBED_CPU_REQUEST, valueFrom: {resourceFieldRef: {resource: requests.cpu, divisor: 1m}}}
+      {{- end }}
+      {{- if or $isAgent (eq .role "pageserver") }}
       - {name: LAKEBED_MEMORY_REQUEST, valueFrom: {resourceFieldRef: {resource: requests.memory, divisor: "1"}}}
       {{- end }}
       {{- with .values.drainSeconds }}
