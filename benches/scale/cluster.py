@@ -31,6 +31,11 @@ def free_ports() -> Iterator[int]:
             yield port
 
 
+def kind(role: str) -> str:
+    """Further processes of a role have names such as `agent-2`."""
+    return role.partition("-")[0]
+
+
 class Cluster:
     def __init__(self, home: Path, program: Path, pg_bin: Path) -> None:
         self.home, self.program, self.pg_bin = home, program, pg_bin
@@ -62,17 +67,28 @@ class Cluster:
         for role in ROLES:
             self.start_role(role)
 
+    def add_agent(self, name: str) -> None:
+        ports = free_ports()
+        self.port[name], self.http_port[name] = next(ports), next(ports)
+        self.configure(name, {"name": name, "pg_bin": str(self.pg_bin)})
+        self.start_role(name)
+
+    def restart(self, role: str) -> None:
+        with self.processes.pop(role) as process:
+            process.terminate()
+        self.start_role(role)
+
     def configure(self, role: str, settings: dict[str, object], *more: str) -> None:
         settings = {"listen": f"127.0.0.1:{self.port[role]}", "admin_listen": f"127.0.0.1:{self.http_port[role]}", **settings}
         if role != "gateway":
             settings["data_dir"] = str(self.home / role)
-        lines = [f"[{role}]", *(f"{key} = {json.dumps(value)}" for key, value in settings.items()), *more]
+        lines = [f"[{kind(role)}]", *(f"{key} = {json.dumps(value)}" for key, value in settings.items()), *more]
         if role != "controller":
             lines += ["[node]", f"controllers = ['127.0.0.1:{self.port['controller']}']"]
         (self.home / f"{role}.toml").write_text("\n".join(lines))
 
     def start_role(self, role: str) -> None:
-        self.spawn(role, "/readyz", self.program, role, "--config", self.home / f"{role}.toml")
+        self.spawn(role, "/readyz", self.program, kind(role), "--config", self.home / f"{role}.toml")
 
     def spawn(self, role: str, ready_path: str, *command: object) -> None:
         with (self.home / f"{role}.log").open("ab") as log:
@@ -122,7 +138,7 @@ class Cluster:
         """Stops every process, and deletes the data. The logs remain."""
         while self.processes:
             role, process = self.processes.popitem()
-            if role == "agent":
+            if kind(role) == "agent":
                 # Its compute removes its shared memory only at a clean stop.
                 process.terminate()
                 with suppress(subprocess.TimeoutExpired):
