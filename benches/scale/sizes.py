@@ -132,6 +132,9 @@ class Benchmark:
         """Gives each branch its turn. Returns the p99 in milliseconds, and the reservations that were seen."""
         sizes: list[float] = []
         for branch in branches:
+            # A first query fetches catalogs, which would count against the side with more databases.
+            self.sql(branch, QUERY)
+        for branch in branches:
             with self.busy(branch, TURN_SECONDS, f"--rate={rate}", "--log", "--log-prefix=latencies") as load:
                 while load.poll() is None:
                     sizes += self.reserved().values()
