@@ -71,6 +71,8 @@ fn read_cold(encrypted: bool) {
 
     let compute = cold_compute(&mut cluster);
     let right = |rows: &str| compute.sql(&[&format!("select count(*) from t where {rows} and v = {VALUE}")]);
+    // The first session reads catalogs ahead, by an amount that depends on timing.
+    assert_eq!(right("n in (-2, -1, 0)"), "0");
     let before = counter(&cluster, "ranged_bytes");
     assert_eq!(right("n in (1, 10000, 20000)"), "3");
     let fetched = counter(&cluster, "ranged_bytes") - before;
