@@ -214,6 +214,8 @@ def main() -> None:
         benchmark.memory()
         benchmark.move()
         benchmark.suspend("ranged", "neighbour")
+        # A drain would wake an endpoint that it still takes for running.
+        wait_until("the suspension", lambda: "reserving" not in cluster.lakebed("status"))
         cluster.lakebed("node", "drain", "agent-2")
         benchmark.density()
 
