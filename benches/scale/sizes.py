@@ -28,6 +28,7 @@ USUAL = ("--idle-timeout=1h", "--set=shared_buffers=128MB", "--set=autovacuum=of
 QUERY = "select count(*) from generate_series(1, 20000)"
 # The days are 25 times faster, so each turn stands for twelve minutes of an hour.
 SAMPLE_MS, TURNS, TURN_SECONDS = 200, 5, 29
+SHORT_TURN_SECONDS, ROUNDS = 3, 7
 # Of its top, a database uses this much during its turn.
 PEAK = 0.65
 
@@ -128,14 +129,14 @@ class Benchmark:
         report("working-set-after-scan", bytes=GIB, estimate_ratio=estimate() / GIB)
         self.suspend("pages")
 
-    def day(self, branches: list[str], rate: float) -> tuple[float, list[float]]:
+    def day(self, branches: list[str], rate: float, seconds: int) -> tuple[float, list[float]]:
         """Gives each branch its turn. Returns the p99 in milliseconds, and the reservations that were seen."""
         sizes: list[float] = []
         for branch in branches:
             # A first query fetches catalogs, which would count against the side with more databases.
             self.sql(branch, QUERY)
         for branch in branches:
-            with self.busy(branch, TURN_SECONDS, f"--rate={rate}", "--log", "--log-prefix=latencies") as load:
+            with self.busy(branch, seconds, f"--rate={rate}", "--log", "--log-prefix=latencies") as load:
                 while load.poll() is None:
                     sizes += self.reserved().values()
                     time.sleep(1)
@@ -169,17 +170,29 @@ class Benchmark:
         while len(fixed) < TURNS and self.fits(branch := f"f{len(fixed)}"):
             fixed.append(branch)
         rate = PEAK * self.rate(fixed[0])
-        fixed_p99, _ = self.day([fixed[turn % len(fixed)] for turn in range(TURNS)], rate)
         self.suspend(*fixed)
         ranged = [f"r{number}" for number in range(TURNS)]
         for branch in ranged:
             self.create(branch, *RANGE)
         # The first turn then follows another, as in a longer run.
-        self.day(ranged[-1:], rate)
-        ranged_p99, sizes = self.day(ranged, rate)
+        self.day(ranged[-1:], rate, TURN_SECONDS)
+        _, sizes = self.day(ranged, rate, TURN_SECONDS)
         report("busy-a-fifth", mean_share_of_top=statistics.mean(sizes), peak_share_of_top=max(sizes))
-        report("density", fixed=len(fixed), ranged=len(ranged), fixed_p99_ms=fixed_p99, ranged_p99_ms=ranged_p99)
         self.suspend(*ranged)
+        # Fast samples take processor time that a real agent does not.
+        wait_until("the room", lambda: "reserving" not in self.cluster.lakebed("status"))
+        self.cluster.restart("agent")
+
+        def p99(branches: list[str]) -> float:
+            millis, _ = self.day([branches[turn % len(branches)] for turn in range(TURNS)], rate, SHORT_TURN_SECONDS)
+            self.suspend(*branches)
+            wait_until("the room", lambda: "reserving" not in self.cluster.lakebed("status"))
+            return millis
+
+        # A queue's tail magnifies any drift of the machine's speed, so the sides alternate.
+        rounds = [(p99(fixed), p99(ranged)) for _ in range(ROUNDS)]
+        ratio = statistics.median(own / baseline for baseline, own in rounds)
+        report("density", fixed=len(fixed), ranged=len(ranged), p99_ratio=ratio, p99_ms=[[round(it, 1) for it in pair] for pair in rounds])
 
     def move(self) -> None:
         self.update("ranged", "--auto-move=on")
