@@ -176,22 +176,38 @@ fn the_data_directory_of_4170961_is_served_with_its_records() {
     up.interrupt();
 }
 
-/// As the last, without `newer`. The parent of `orphan` was purged, and the tenant and `main` have limits.
 #[test]
 fn the_data_directory_of_eb0d878d_is_served_with_its_tables() {
+    // A default disk limit needs format 10.
+    serve_with_tables("eb0d878d", "--local-disk=5GiB", |_, limits| {
+        assert_eq!(limits["local_disk_bytes"], 5_u64 << 30);
+    });
+}
+
+#[test]
+fn the_data_directory_of_ee1b79c0_is_served_with_its_standby() {
+    // A default size needs format 11.
+    serve_with_tables("ee1b79c0", "--size=2x8GiB", |dir, limits| {
+        assert_eq!(limits["size"], "2x8GiB");
+        assert_eq!(json(dir, &["endpoint", "show", "orphan"])["standby"], true);
+    });
+}
+
+/// The directory is like that of 4170961, without `newer`. The parent of `orphan` was purged, and the tenant and `main` have limits.
+/// `new_limit` makes the controller write a format that the release did not have. `check` gets the tenant's limits after a restart.
+fn serve_with_tables(release: &str, new_limit: &str, check: impl FnOnce(&str, &Value)) {
     const ORPHAN: &str = "700|b88b8e928d273b509df9a4a99fdfc2df";
     let home = temp_dir();
     fs::set_permissions(home.path(), fs::Permissions::from_mode(0o755)).unwrap();
     let directory = home.path().join("up");
-    unpack("eb0d878d", &directory);
+    unpack(release, &directory);
     let dir = format!("--dir={}", directory.display());
 
     let up = Up::start(&directory, free_port());
     assert_eq!(query(&dir, "child", DIGEST), RENAMED);
     assert_eq!(query(&dir, "mistake", DIGEST), BACKUP);
     sql(&up.connection, "create table later as table orders");
-    // This writes format 10.
-    lakebed(&["tenant", "limits", "default", "--local-disk=5GiB", &dir]);
+    lakebed(&["tenant", "limits", "default", new_limit, &dir]);
     up.interrupt();
 
     for pageserver in ["pageserver-1", "pageserver-2"] {
@@ -201,7 +217,9 @@ fn the_data_directory_of_eb0d878d_is_served_with_its_tables() {
     assert_eq!(sql(&up.connection, DIGEST), RESTORED);
     assert_eq!(sql(&up.connection, &DIGEST.replace("orders", "later")), RESTORED);
     assert_eq!(query(&dir, "orphan", DIGEST), ORPHAN);
-    assert_eq!(json(&dir, &["tenant", "limits", "default"])["branches"], 37);
+    let limits = json(&dir, &["tenant", "limits", "default"]);
+    assert_eq!(limits["branches"], 37);
+    check(&dir, &limits);
     let endpoint = json(&dir, &["endpoint", "show", "main"]);
     let options =
         ["pool_size", "local_disk_bytes", "hang_timeout_seconds"].map(|name| endpoint[name].as_u64());
