@@ -25,9 +25,9 @@ isolate() {
     install -D --strip -t "$work/new" "$program"
     [ ! -e "$program-lake" ] || install --strip -t "$work/new" "$program-lake"
     if [ -z "${LAKEBED_TEST_PART:-}" ]; then
-        install -D --strip -t "$work/old" "$("$repository/tests/released-build" eb0d878d)/lakebed"
+        install -D --strip -t "$work/old" "$("$repository/tests/released-build" ee1b79c0)/lakebed"
         mkdir "$work/released"
-        git -C "$repository" archive eb0d878d | tar -xC "$work/released"
+        git -C "$repository" archive ee1b79c0 | tar -xC "$work/released"
     fi
     "$1"
     # Without the caller's environment, no program finds real credentials, a proxy or another cluster.

@@ -37,7 +37,17 @@ fn change_two_settings(cluster: &Deployment) {
 #[test]
 #[ignore = "compiles the fourth release: run ./test --full"]
 fn computes_and_safekeepers_of_the_fourth_release_work_with_current_ones() {
-    let released = released_build("eb0d878d");
+    mix_computes_and_safekeepers("eb0d878d");
+}
+
+#[test]
+#[ignore = "compiles the fifth release: run ./test --full"]
+fn computes_and_safekeepers_of_the_fifth_release_work_with_current_ones() {
+    mix_computes_and_safekeepers("ee1b79c0");
+}
+
+fn mix_computes_and_safekeepers(commit: &str) {
+    let released = released_build(commit);
     let settings = Settings {
         controllers: 1,
         released: Some(released.clone()),
@@ -178,6 +188,17 @@ fn the_third_release_is_upgraded_node_by_node_under_load() {
 #[ignore = "compiles the fourth release: run ./test --full"]
 fn the_fourth_release_is_upgraded_node_by_node_under_load() {
     upgrade_with_endpoints("eb0d878d", |_| {});
+}
+
+#[test]
+#[ignore = "compiles the fifth release: run ./test --full"]
+fn the_fifth_release_is_upgraded_node_by_node_under_load() {
+    const RANGE: &str = "0.25x256MiB..1x1GiB";
+    let cluster = upgrade_with_endpoints("ee1b79c0", |_| {});
+    // A default size makes the controllers write their new format.
+    cluster.run(&["tenant", "limits", "acme", "--size", RANGE]);
+    cluster.run(&["branch", "create", "acme/sized"]);
+    assert_eq!(cluster.show("acme-sized")["size"], RANGE);
 }
 
 /// `prepare` runs while every node has the release's program.

@@ -455,14 +455,16 @@ fn the_size_holds_across_gateways() {
 }
 
 #[test]
-#[ignore = "compiles two releases: run ./test --full"]
+#[ignore = "compiles three releases: run ./test --full"]
 fn pooled_sessions_work_in_a_rolling_upgrade() {
     let mut cluster = hosted(&Installation::default_15());
     cluster.update(DIRECT, &["--pool-size=1"]);
     for (node, release, backends) in [
         ("a1", Some("4170961"), 1),
         ("a1", Some("eb0d878d"), 1),
+        ("a1", Some("ee1b79c0"), 1),
         ("a1", None, 1),
+        ("g1", Some("ee1b79c0"), 1),
         ("g1", Some("eb0d878d"), 1),
         ("g1", Some("4170961"), 2),
     ] {
