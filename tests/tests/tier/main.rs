@@ -45,7 +45,6 @@ mod full_cache;
 mod full_page_writes;
 mod gateway;
 mod gateway_tier;
-mod getting_started;
 mod group_commit;
 mod health;
 mod history;

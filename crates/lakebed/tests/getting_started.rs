@@ -1,10 +1,10 @@
 //! Runs the `sh` blocks of `docs/use/getting-started.md` in one shell. A `text` block is the end of the output of the
-//! commands before it.
+//! commands before it. This is not among the whole-tier tests, so that `./test --quick` need not compile those.
 
+use std::path::Path;
 use std::process::Command;
 
 use lakebed_pgtest::{bin_dir, free_port, run, temp_dir};
-use lakebed_tests::build_dir;
 
 const SEPARATOR: &str = "END-OF-STEP";
 
@@ -26,7 +26,8 @@ fn the_tutorial_runs_and_prints_what_it_shows() {
         }
     }
     let home = temp_dir();
-    let path = format!("{}:{}:/usr/bin:/bin", build_dir().display(), bin_dir().display());
+    let programs = Path::new(env!("CARGO_BIN_EXE_lakebed")).parent().unwrap();
+    let path = format!("{}:{}:/usr/bin:/bin", programs.display(), bin_dir().display());
     let mut bash = Command::new("bash");
     bash.args(["-c", &script])
         .current_dir(&home)
