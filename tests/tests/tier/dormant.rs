@@ -14,7 +14,7 @@ use tempfile::TempDir;
 const QUIET: Duration = Duration::from_secs(4);
 const ROWS: &str = "select count(*), sum(n) from t";
 
-/// A tier whose branches become dormant after a second, and its object storage.
+/// A tier whose branches become dormant after a second and then close, and its object storage.
 fn start() -> (Tier, TempDir) {
     let objects = temp_dir();
     let shape = Shape {
@@ -28,7 +28,7 @@ fn start() -> (Tier, TempDir) {
         let text = fs::read_to_string(&path).expect("a configuration");
         let text = text.replace(
             "[pageserver]\n",
-            "[pageserver]\nidle_s = 1\nflush_interval_s = 1\n",
+            "[pageserver]\nidle_s = 1\nflush_interval_s = 1\nopen_idle_timelines = 0\n",
         );
         fs::write(path, text).expect("a configuration");
         tier.kill_role(&name);
@@ -99,10 +99,10 @@ fn wait_silent(tier: &Tier, count: usize) {
         }
         since.elapsed() >= QUIET
     });
-    assert_eq!(
-        metric(tier, "safekeeper", "safekeeper_watches "),
-        3 * count as u64
-    );
+    wait_until("all timelines to be closed and watched", || {
+        timelines(tier).iter().all(|one| one["closed"] == true)
+            && metric(tier, "safekeeper", "safekeeper_watches ") == 3 * count as u64
+    });
 }
 
 /// Commits, and waits until every shard has ingested that. No read depends on it, so only a watch can wake the shards.

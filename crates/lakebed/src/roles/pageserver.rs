@@ -97,6 +97,7 @@ pub async fn run(args: RoleArgs, managers: Managers) -> anyhow::Result<()> {
         shutdown.clone(),
     )
     .await?;
+    server.node().close_idle_timelines(limits.open_idle_timelines);
     let store = server.node().root_store().clone();
     keys.serve(OfPageserver(server.node()));
     let controllers = node.controllers.clone();

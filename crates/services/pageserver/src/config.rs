@@ -86,6 +86,9 @@ pub struct PageserverLimits {
     /// Longest time before ingested WAL is written as a layer, from a second to a day. Commits are durable without that, and a shorter time
     /// costs more requests to object storage.
     pub flush_interval_s: u64,
+    /// Idle timelines that keep their metadata in memory. Those that were used least recently are closed, and read it from
+    /// their layers again at the next request.
+    pub open_idle_timelines: usize,
     #[serde(skip)]
     pub(crate) host_bytes: usize,
     #[serde(skip)]
@@ -97,6 +100,7 @@ impl Default for PageserverLimits {
         PageserverLimits {
             memory_budget_bytes: None,
             flush_interval_s: FlushPolicy::new(0).interval.as_secs(),
+            open_idle_timelines: 500,
             host_bytes: 0,
             requested_bytes: 0,
         }

@@ -16,7 +16,7 @@ use lakebed_proto::stream::{self, door::Door};
 use lakebed_proto::v1::pageserver_server::PageserverServer;
 pub use lakebed_redo::Managers;
 use lakebed_transport::server::GrpcServer;
-use lakebed_types::{ForkNumber, Lsn, PageKey, TimelineId};
+use lakebed_types::{ForkNumber, PageKey, TimelineId};
 use prometheus_client::registry::Registry;
 use serde::Deserialize;
 use serde_json::json;
@@ -25,14 +25,12 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 
-use crate::catalogue::Catalogue;
 use crate::config::{PageserverConfig, PageserverLimits};
 use crate::metrics::Metrics;
 use crate::node::{DISCARDED, Node};
 use crate::read::hot::{Heat, Order, PageName};
 use crate::read::readers::Readers;
 use crate::service::PageService;
-use crate::timeline::history::Lease;
 use crate::write::receive::remove_spools;
 
 /// Format of the data directory.
@@ -291,62 +289,12 @@ pub fn hot_json(node: &Node, query: &HotQuery) -> serde_json::Value {
 
 /// What `/v1/status` tells.
 pub fn status_json(node: &Node) -> serde_json::Value {
-    let timelines: Vec<_> = node
-        .timelines()
-        .iter()
-        .map(|timeline| {
-            let identity = &timeline.identity;
-            let sizes = timeline.sizes();
-            let (history, images) = (timeline.kept_history(), timeline.image_policy());
-            let commit = timeline.catalogue(|catalogue| catalogue.commit_at(history.horizon));
-            let lease = |lease: &Lease| {
-                json!({
-                    "lsn": lease.lsn.to_string(),
-                    "holder": lease.holder,
-                    "left_s": lease.left.as_secs_f64(),
-                })
-            };
-            let branch = |(id, lsn): (&TimelineId, &Lsn)| json!({ "timeline": id, "lsn": lsn.to_string() });
-            json!({
-                "horizon_lsn": history.horizon.to_string(),
-                "horizon_unix_micros": commit.map(|(_, time)| time),
-                "horizon_allowed_lsn": history.allowed.to_string(),
-                "branches": history.branches.iter().map(branch).collect::<Vec<_>>(),
-                "leases": history.leases.iter().map(lease).collect::<Vec<_>>(),
-                "history_bytes": sizes.history_bytes,
-                "tenant": identity.tenant,
-                "timeline": identity.timeline,
-                "shard": identity.shard.to_string(),
-                "generation": identity.generation,
-                "parent": timeline.parent().map(|link| json!({
-                    "timeline": link.timeline.identity.timeline,
-                    "lsn": link.lsn.to_string(),
-                })),
-                "start_lsn": identity.start.to_string(),
-                "last_record_lsn": timeline.last_record().to_string(),
-                "disk_consistent_lsn": timeline.disk_consistent().to_string(),
-                "image_deltas": images.deltas,
-                "image_bytes": images.bytes,
-                "memory_bytes": sizes.memory_bytes,
-                "index_cache_bytes": timeline.index_cache_bytes(),
-                "layers": sizes.layers,
-                "layer_bytes": sizes.layer_bytes,
-                "local_layers": timeline.local_layers().len(),
-                "level0_layers": sizes.level0,
-                "history_layers": sizes.history,
-                "merges_are_late": timeline.merges_are_late(),
-                "partitions": sizes.partitions,
-                "copied_layers": sizes.copies,
-                "dead_bytes": sizes.dead_bytes,
-                "logical_bytes": timeline.logical_bytes(),
-                "catalogue_versions": timeline.catalogue(Catalogue::versions),
-                "dormant": timeline.is_dormant(),
-                "metadata_bytes": timeline.catalogue(Catalogue::memory_bytes),
-                "stopped": timeline.stopped(),
-                "key_error": timeline.check_key().err().map(|error| error.to_string()),
-            })
-        })
-        .collect();
+    let timelines = node.attached().into_iter().map(|timeline| {
+        let mut status = json!(timeline.status());
+        let key_error = node.keyring().check(timeline.identity().tenant).err();
+        status["key_error"] = json!(key_error.map(|error| error.to_string()));
+        status
+    });
     let provisional = node.provisional.all().into_iter().map(|timeline| {
         json!({
             "tenant": timeline.identity.tenant,
@@ -375,7 +323,7 @@ pub fn status_json(node: &Node) -> serde_json::Value {
         "compaction_paused": node.turns.is_paused(),
         "secondaries": node.secondaries(),
         "replay_limits": *node.replay_limits.borrow(),
-        "timelines": timelines,
+        "timelines": timelines.collect::<Vec<_>>(),
     })
 }
 

@@ -31,6 +31,7 @@ pub mod service;
 mod split;
 mod standby_feedback;
 mod storage;
+mod summary;
 mod time_slices;
 pub mod timeline;
 mod write;

@@ -311,12 +311,18 @@ impl Tally {
     }
 
     pub fn update(&self, timeline: &Timeline) {
-        self.count(|| kept_by(timeline));
+        self.count(|_| kept_by(timeline));
     }
 
-    fn count(&self, kept: impl FnOnce() -> [i64; 6]) {
+    /// A closed timeline has no catalogue in memory.
+    pub fn forget_catalogue(&self) {
+        self.count(|[layers, history, copies, dead, _, leases]| [layers, history, copies, dead, 0, leases]);
+    }
+
+    fn count(&self, kept: impl FnOnce([i64; 6]) -> [i64; 6]) {
         let mut counted = self.counted.lock().unwrap_or_else(PoisonError::into_inner);
-        let before = std::mem::replace(&mut *counted, kept());
+        let before = *counted;
+        *counted = kept(before);
         self.shard.layer_bytes.inc_by(counted[0] - before[0]);
         for (at, gauge) in self.gauges.iter().enumerate() {
             gauge.inc_by(counted[at] - before[at]);
@@ -326,6 +332,6 @@ impl Tally {
 
 impl Drop for Tally {
     fn drop(&mut self) {
-        self.count(Default::default);
+        self.count(|_| Default::default());
     }
 }

@@ -7,7 +7,7 @@
 //!
 //! | Part | Owns |
 //! |---|---|
-//! | `table::ShardTable` | shards, their generations and open timelines |
+//! | `table::ShardTable` | shards, their generations, and their open and closed timelines |
 //! | `pending::PendingOpens` | timelines that are about to open, and the requests that wait for them |
 //! | `attachments::AttachmentFile` | the table's copy on local disk |
 //! | `storage::NodeStorage` | directories, object storage and the settings of timelines |
@@ -15,7 +15,7 @@
 //! | `provisional::ProvisionalTimelines` | timelines that serve pages until object storage lets them be claimed |
 //! | `split::Fills` | tasks that copy layers to new shards |
 //!
-//! Operations that span several parts are in `attach`, `claims`, `resume`, `remove`, `split` and `encryption`.
+//! Operations that span several parts are in `lookup`, `attach`, `claims`, `closing`, `resume`, `remove`, `split` and `encryption`.
 //!
 //! # Lock order
 //!
@@ -23,7 +23,8 @@
 //! 2. the attachment file;
 //! 3. the shard table;
 //! 4. the pending opens;
-//! 5. the [locks of a timeline](crate::timeline#lock-order), whose first is never taken under 2 to 4.
+//! 5. the [locks of a timeline](crate::timeline#lock-order), whose first is never taken under 2 to 4. Closing a
+//!    timeline tries that one before it takes 3.
 
 use std::collections::{HashMap, HashSet};
 use std::path::Path;
@@ -67,17 +68,21 @@ use streamed_import::StreamedImport;
 use table::ShardTable;
 
 mod attach;
+mod attached;
 mod attachments;
 mod branch_import;
 mod claims;
+mod closing;
 mod encryption;
 mod error;
+mod lookup;
 mod open_queue;
 mod pending;
 pub(crate) mod provisional;
 mod remove;
 mod resume;
 mod root_import;
+mod running;
 mod secondary;
 pub mod split;
 mod storage;
@@ -87,7 +92,9 @@ mod table;
 mod tenure;
 mod turns;
 
+pub(crate) use attached::Attached;
 pub use attachments::{Attachment, TimelineSpec};
+pub(crate) use closing::Closed;
 pub use error::NodeError;
 pub use secondary::SecondaryStatus;
 pub(crate) use storage::DISCARDED;
@@ -279,88 +286,15 @@ impl Node {
         });
     }
 
+    /// Starts the task that closes idle timelines, except the `limit` that were used last. [`Node::find`] opens them again.
+    pub fn close_idle_timelines(self: &Arc<Self>, limit: usize) {
+        self.spawn(closing::run(self.clone(), limit));
+    }
+
     /// Runs a task until it ends or the node shuts down.
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let stop = self.shutdown.clone();
         self.tasks.spawn(stop.run_until_cancelled_owned(Box::pin(task)));
-    }
-
-    /// A timeline of a shard, if it is open: see [`Node::find`].
-    ///
-    /// # Errors
-    /// [`NodeError::NotAttached`], [`NodeError::NoTimeline`].
-    pub fn timeline(
-        &self,
-        tenant: TenantId,
-        shard: ShardIdentity,
-        id: TimelineId,
-    ) -> Result<Arc<Timeline>, NodeError> {
-        self.table.timeline(tenant, shard, id)
-    }
-
-    /// A timeline of a shard. Waits until it is open and its former owners are fenced.
-    ///
-    /// # Errors
-    /// As [`Node::timeline`], [`NodeError::Opening`], or the claim fails.
-    pub async fn find(
-        &self,
-        tenant: TenantId,
-        shard: ShardIdentity,
-        id: TimelineId,
-    ) -> Result<Arc<Timeline>, NodeError> {
-        claims::admit(|| self.peek(tenant, shard, id)).await
-    }
-
-    /// As [`Node::find`], but it claims nothing, so a former owner may have stored more.
-    pub(crate) async fn peek(
-        &self,
-        tenant: TenantId,
-        shard: ShardIdentity,
-        id: TimelineId,
-    ) -> Result<Arc<Timeline>, NodeError> {
-        match self.timeline(tenant, shard, id) {
-            Err(NodeError::NotAttached { .. } | NodeError::NoTimeline(_)) => {
-                self.keyring().check(tenant)?;
-                self.table
-                    .pending()
-                    .wait(tenant, id, |found| found == shard)
-                    .await?;
-                self.timeline(tenant, shard, id)
-            }
-            found => found,
-        }
-    }
-
-    /// The timeline's shard 0. While shards are being replaced there may be two: who asks was sent to the one of the lower
-    /// count, until that one is dropped. Waits as [`Node::find`] does.
-    ///
-    /// # Errors
-    /// [`NodeError::NoTimeline`], [`NodeError::Opening`].
-    pub async fn catalogue_of(&self, tenant: TenantId, id: TimelineId) -> Result<Arc<Timeline>, NodeError> {
-        claims::admit(|| self.peek_catalogue(tenant, id)).await
-    }
-
-    /// As [`Node::peek`], for [`Node::catalogue_of`].
-    pub(crate) async fn peek_catalogue(
-        &self,
-        tenant: TenantId,
-        id: TimelineId,
-    ) -> Result<Arc<Timeline>, NodeError> {
-        self.keyring().check(tenant)?;
-        self.table
-            .pending()
-            .wait(tenant, id, ShardIdentity::keeps_catalogue)
-            .await?;
-        self.table.catalogue_of(tenant, id)
-    }
-
-    /// All timelines, for status.
-    pub fn timelines(&self) -> Vec<Arc<Timeline>> {
-        self.table.timelines()
-    }
-
-    pub(crate) fn timelines_of(&self, (tenant, shard): ShardKey) -> Vec<Arc<Timeline>> {
-        self.table.timelines_of(tenant, Some(shard))
     }
 
     pub(crate) fn shard_totals(&self) -> Vec<(ShardKey, Arc<ShardTotals>)> {
@@ -385,7 +319,7 @@ impl Node {
         self.table.pending().still_opening()
     }
 
-    /// The number of open timelines, and the most bytes of committed WAL that one of them has not ingested yet. Does
+    /// The number of timelines, open or closed, and the most bytes of committed WAL that one of them has not ingested yet. Does
     /// not visit dormant timelines.
     pub fn load(&self) -> (u64, u64) {
         (self.table.timeline_count(), self.lags.largest())
@@ -587,23 +521,11 @@ impl Node {
         generation: Generation,
         timeline: TimelineId,
     ) -> Result<Detached, NodeError> {
-        let timeline = self.owned_timeline(key, generation, timeline)?;
+        self.table.check_owned(key, generation)?;
+        let timeline = self.timeline(key.0, key.1, timeline)?;
+        self.table.check_owned(key, generation)?;
         timeline.detach();
         Ok(timeline.detached())
-    }
-
-    /// A timeline of a shard that this node owns at `generation`.
-    pub(crate) fn owned_timeline(
-        &self,
-        key: ShardKey,
-        generation: Generation,
-        timeline: TimelineId,
-    ) -> Result<Arc<Timeline>, NodeError> {
-        self.table.check_owned(key, generation)?;
-        let found = self.timeline(key.0, key.1, timeline)?;
-        // Generations only rise, so the lookup has found this one's timeline.
-        self.table.check_owned(key, generation)?;
-        Ok(found)
     }
 
     /// Ends all tasks and stores what is in memory.

@@ -16,7 +16,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::basebackup::{BasebackupError, basebackup};
 use crate::clock::unix_micros;
-use crate::node::{Attachment, Node, NodeError, TimelineSpec, provisional, wait_for};
+use crate::node::{Attached, Attachment, Node, NodeError, TimelineSpec, provisional, wait_for};
 use crate::split::fill::FillError;
 use crate::storage::manifest::{Cluster, Parent};
 use crate::timeline::history::Kept;
@@ -304,6 +304,11 @@ impl Pageserver for PageService {
         let key = convert::shard(request.shard.as_ref()).map_err(invalid)?;
         let timeline = timeline_id(&request.timeline)?;
         let generation = Generation(request.generation);
+        let _open = self
+            .node
+            .open_owned(key, generation, timeline)
+            .await
+            .map_err(status)?;
         let detached = self.node.detach_timeline(key, generation, timeline);
         let detached = detached.map_err(status)?;
         Ok(Response::new(v1::DetachTimelineResponse {
@@ -452,6 +457,10 @@ impl Pageserver for PageService {
     ) -> Result<Response<v1::FindHorizonResponse>, Status> {
         let request = request.into_inner();
         let (tenant, id) = convert::timeline(request.timeline.as_ref()).map_err(invalid)?;
+        let closed = self.node.closed_catalogue(tenant, id);
+        if let Some(found) = closed.and_then(|closed| horizon::find_closed(&closed, &request)) {
+            return Ok(Response::new(found));
+        }
         // An outdated manifest can only yield a lower horizon.
         let timeline = self.node.peek_catalogue(tenant, id).await.map_err(status)?;
         horizon::find(&timeline, &request).map(Response::new)
@@ -462,10 +471,10 @@ impl Pageserver for PageService {
         request: Request<v1::GetSizesRequest>,
     ) -> Result<Response<v1::GetSizesResponse>, Status> {
         let (tenant, shard) = convert::shard(request.into_inner().shard.as_ref()).map_err(invalid)?;
-        let own = self.node.timelines_of((tenant, shard)).into_iter();
-        let size = |timeline: Arc<Timeline>| {
+        let own = self.node.attached_to((tenant, shard)).into_iter();
+        let size = |timeline: Attached| {
             Some(v1::TimelineSize {
-                timeline: timeline.identity.timeline.0.to_vec().into(),
+                timeline: timeline.identity().timeline.0.to_vec().into(),
                 logical_bytes: timeline.logical_bytes()?,
             })
         };
@@ -482,7 +491,7 @@ impl Pageserver for PageService {
         let (request, node) = (request.into_inner(), self.node.clone());
         let (tenant, shard) = convert::shard(request.shard.as_ref()).map_err(invalid)?;
         let inspected = if request.timeline.is_empty() {
-            let own = node.timelines_of((tenant, shard));
+            let own = node.attached_to((tenant, shard));
             tokio::task::spawn_blocking(move || inspect::all(&own))
         } else {
             let timeline = node.peek(tenant, shard, timeline_id(&request.timeline)?).await;

@@ -41,6 +41,7 @@ mod api;
 mod auxiliary;
 mod changes;
 pub(crate) mod claim;
+pub(crate) mod closed;
 pub mod compaction;
 pub mod detach;
 pub(crate) mod early_layers;
@@ -65,7 +66,7 @@ mod writer;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, OnceLock, RwLock};
+use std::sync::{Arc, Mutex, OnceLock, RwLock};
 use std::time::{Duration, Instant};
 
 use lakebed_blobstore::BlobStore;
@@ -83,8 +84,10 @@ use crate::memory::Account;
 use crate::metrics::Tally;
 use crate::storage::layer_disk::LayerDisk;
 use crate::storage::layer_handle::LayerHandle;
+use crate::storage::layer_store::LayerStore;
 use crate::storage::manifest::{Cluster, Manifest, Parent};
 use auxiliary::AuxiliaryFiles;
+use closed::Chores;
 use compaction::Compactor;
 use detach::Detacher;
 use encryption::Encryptor;
@@ -284,7 +287,8 @@ pub struct Timeline {
     /// It has no feed, only watches.
     dormant: AtomicBool,
     /// Set when a node runs it.
-    pub(crate) tally: OnceLock<Tally>,
+    pub(crate) tally: OnceLock<Arc<Tally>>,
+    chores: Mutex<Chores>,
 }
 
 /// Where a timeline is to be kept, and how.
@@ -319,7 +323,15 @@ impl Timeline {
         }) {
             manifests.mark_upgraded();
         }
-        Self::assemble(identity, parent, storage, manifests, History::default(), None)
+        Self::assemble(
+            identity,
+            parent,
+            storage,
+            manifests,
+            History::default(),
+            None,
+            None,
+        )
     }
 
     /// Opens a stored timeline, of which `claimed` is what [`crate::storage::manifest::claim`] gave. Layers of pages stay where they
@@ -357,9 +369,12 @@ impl Timeline {
         manifest: Manifest,
     ) -> Result<Arc<Timeline>, TimelineError> {
         let history = restored_history(&identity, &manifest, &storage);
-        let timeline = Self::assemble(identity, parent, storage, manifests, history, None);
+        let timeline = Self::assemble(identity, parent, storage, manifests, history, None, None);
         timeline.layers.files().remove_strangers(&manifest.map);
-        timeline.layers.load(manifest.map).await?;
+        timeline.layers.load(manifest.map, &[]).await?;
+        if !timeline.claim().is_pending() {
+            timeline.announce_claim();
+        }
         Ok(timeline)
     }
 
@@ -374,8 +389,8 @@ impl Timeline {
         let mut manifests = ManifestWriter::claimed(&identity, &storage.store, &manifest, 0)?;
         manifests.mark_deleted();
         let history = restored_history(&identity, &manifest, &storage);
-        let timeline = Self::assemble(identity, parent, storage, manifests, history, Some(closed));
-        timeline.layers.load(manifest.map).await?;
+        let timeline = Self::assemble(identity, parent, storage, manifests, history, Some(closed), None);
+        timeline.layers.load(manifest.map, &[]).await?;
         Ok(timeline)
     }
 
@@ -386,6 +401,7 @@ impl Timeline {
         manifests: ManifestWriter,
         history: History,
         provisional: Option<CancellationToken>,
+        files: Option<Arc<LayerStore>>,
     ) -> Arc<Timeline> {
         let flushed = manifests.header().disk_consistent;
         let parent = parent.map(|(timeline, lsn)| Link { timeline, lsn });
@@ -413,7 +429,7 @@ impl Timeline {
         let retention = Retention::new(&common, history);
         let writer = Writer::new(&common, flushed);
         let reader = Reader::new(&common, &retention, &storage);
-        let layers = LayerSet::new(&common, &retention, manifests, storage);
+        let layers = LayerSet::new(&common, &retention, manifests, storage, files);
         Arc::new(Timeline {
             auxiliary: AuxiliaryFiles::new(&common, &writer, &retention),
             flusher: Flusher::new(&common, &writer, &reader, &layers),
@@ -424,6 +440,7 @@ impl Timeline {
             reader_waits: Notify::new(),
             dormant: AtomicBool::new(false),
             tally: OnceLock::new(),
+            chores: Mutex::default(),
             identity,
             common,
             retention,

@@ -42,6 +42,12 @@ pub(super) fn passed(catalogue: &Catalogue, window: Range<i64>, lsn: Lsn) -> Pas
     passed
 }
 
+/// The earliest time of an entry after `lsn`, which is not before the timeline's start.
+pub(crate) fn earliest_after(catalogue: &Catalogue, lsn: Lsn) -> Option<i64> {
+    let later = catalogue.times.iter().filter(|(end, _)| *end > lsn);
+    later.map(|(_, time)| *time).min()
+}
+
 /// The last prepare at or before a time, among the transactions that are still prepared just before the entry `next`.
 ///
 /// Earlier releases indexed only commits, but a two-phase file has its own time.

@@ -55,9 +55,11 @@ async fn compactions(node: &Node, timeline: &Arc<Timeline>) {
     let mut flushed = timeline.watch_disk_consistent();
     loop {
         flushed.borrow_and_update();
+        timeline.chores().is_compacted = false;
         if retry(node, timeline, || compact(node, timeline)).await.is_none() {
             return;
         }
+        timeline.chores().is_compacted = true;
         tokio::select! {
             changed = flushed.changed() => if changed.is_err() { return },
             () = timeline.merges_may_be_due() => {}
@@ -68,19 +70,19 @@ async fn compactions(node: &Node, timeline: &Arc<Timeline>) {
 async fn sweeps(node: &Node, timeline: &Arc<Timeline>) {
     let delay = SWEEP.min(node.config.idle() * 2);
     // An earlier owner's obsolete layers may have expired already.
-    let mut due = timeline
-        .obsolete_layers_expire()
-        .await
-        .map(|_| Instant::now() + delay);
+    if timeline.obsolete_layers_expire().await.is_some() {
+        timeline.chores().sweep_at.get_or_insert(Instant::now() + delay);
+    }
     loop {
+        let due = timeline.chores().sweep_at;
         tokio::select! {
             () = timeline.manifest_superseded() => {
                 let soon = Instant::now().checked_add(timeline.sweep_interval().await.max(delay));
-                due = due.into_iter().chain(soon).min();
+                timeline.chores().sweep_at = due.into_iter().chain(soon).min();
             }
             () = sleep_until(due) => {
                 let Some(again) = retry(node, timeline, || sweep(node, timeline)).await else { return };
-                due = again.and_then(|again| Instant::now().checked_add(again.max(delay)));
+                timeline.chores().sweep_at = again.and_then(|again| Instant::now().checked_add(again.max(delay)));
             }
         }
     }

@@ -14,15 +14,14 @@ use tokio::sync::watch;
 
 use super::open_queue::OpenQueue;
 use super::pending::Expected;
+use super::running::Running;
 use super::stored::Stored;
-use super::table::Running;
-use super::{Attachment, Node, NodeError, ShardKey, TimelineSpec, claims, tenure, wait_for};
-use crate::maintenance::compaction;
+use super::{Attachment, Node, NodeError, ShardKey, TimelineSpec, tenure, wait_for};
 use crate::metrics::Tally;
 use crate::storage::manifest::inventory::Inventory;
 use crate::storage::manifest::{ManifestError, Parent, Place};
-use crate::timeline::{Identity, Timeline, TimelineError, warm_up};
-use crate::write::feed;
+use crate::timeline::warm_up::Prefetch;
+use crate::timeline::{Identity, Timeline, TimelineError};
 
 /// How long a branch waits for the parent to ingest the branch point.
 pub(super) const BRANCH_WAIT: Duration = Duration::from_secs(30);
@@ -79,7 +78,7 @@ impl Node {
             Ordering::Equal if attachment.timelines.len() > 1 && self.table.held_at(key).is_some() => {
                 expected
                     .timelines
-                    .retain(|spec| self.timeline(key.0, key.1, spec.timeline).is_err());
+                    .retain(|spec| !self.table.has_timeline(key, spec.timeline));
             }
             Ordering::Equal | Ordering::Greater => return None,
         }
@@ -111,7 +110,7 @@ impl Node {
                 .table
                 .update(key, spec, self.storage.image_policy(spec.images)),
             // What runs was told of since the list was written.
-            Begin::WhatIsStored => self.timeline(key.0, key.1, spec.timeline).is_err(),
+            Begin::WhatIsStored => !self.table.has_timeline(key, spec.timeline),
         });
         let queue = OpenQueue::new(new);
         // Before anything can fail: a repeated attach finds no change.
@@ -305,17 +304,19 @@ impl Opener<'_> {
             None => spec.parent,
         };
         let parent = match (hangs_on, spec.parent) {
-            (Some(Parent { timeline, lsn }), Some(_)) => Some((node.timeline(tenant, shard, timeline)?, lsn)),
+            (Some(Parent { timeline, lsn }), Some(_)) => {
+                Some((node.open_timeline(key, timeline).await?, lsn))
+            }
             (Some(Parent { timeline, .. }), None) => {
                 let (timeline, parent) = (spec.timeline, timeline);
                 return Err(NodeError::StillHangs { timeline, parent });
             }
             // Detached, and whoever did it may not have lived to have the parent forget it.
             (None, Some(Parent { timeline, .. })) => {
-                match node.timeline(tenant, shard, timeline) {
+                match node.open_timeline(key, timeline).await {
                     Ok(former) => former.remove_branch(spec.timeline).await?,
                     // Nothing would remove the branch point once the parent has opened.
-                    Err(error) if node.table.is_unopened(key, timeline) => return Err(error),
+                    Err(error) if node.table.is_described(key, timeline) => return Err(error),
                     Err(_) => {}
                 }
                 None
@@ -380,58 +381,22 @@ impl Opener<'_> {
         Ok(())
     }
 
-    /// Runs a timeline: feed, flush and compaction, after a pause. One that `is_local` needs no warm-up before its first use.
+    /// Runs a timeline, after a pause. One that `is_local` needs no warm-up before its first use.
     fn start(&self, timeline: Arc<Timeline>, spec: TimelineSpec, pause: Duration, is_local: bool) {
         let node = self.node;
-        let stop = node.shutdown.child_token();
-        let (tell, safekeepers) = watch::channel(spec.safekeepers.clone());
-        timeline.allow(spec.kept.clone());
-        timeline.set_image_policy(node.storage.image_policy(spec.images));
-        let tally = || Tally::new(&node.metrics, node.table.totals(self.key));
+        let tally = || Arc::new(Tally::new(&node.metrics, node.table.totals(self.key)));
         timeline.tally.get_or_init(tally).update(&timeline);
-        let running = Running {
-            timeline: timeline.clone(),
-            spec,
-            safekeepers: tell,
-            stop: stop.clone(),
+        let running = Running::new(node, timeline, spec);
+        // A new branch will probably get a compute.
+        if pause == AFTER_ANSWER {
+            running.usage.note();
+        }
+        node.table.insert(self.key, running.clone());
+        let prefetch = if is_local {
+            Prefetch::AtFirstUse
+        } else {
+            Prefetch::Now
         };
-        let is_unclaimed = timeline.claim().is_pending();
-        node.table.insert(self.key, running);
-        if is_unclaimed {
-            node.tasks
-                .spawn(claims::run(node.clone(), timeline.clone(), stop.clone()));
-        }
-        self.spawn_after(
-            pause,
-            compaction::run(node.clone(), timeline.clone(), stop.clone()),
-        );
-        let first_use = stop
-            .clone()
-            .run_until_cancelled_owned(first_use(timeline.clone(), node.config.idle()));
-        let warm_up = Box::pin(warm_up::run(timeline.clone(), node.config.idle(), stop.clone()));
-        self.spawn_after(pause, async move {
-            if !is_local || first_use.await.is_some() {
-                warm_up.await;
-            }
-        });
-        self.spawn_after(pause, feed::run(node.clone(), timeline, safekeepers, stop));
-    }
-
-    fn spawn_after(&self, pause: Duration, work: impl Future<Output = ()> + Send + 'static) {
-        // Boxed, because an `async` block would reserve room for it twice.
-        let work = Box::pin(work);
-        self.node.tasks.spawn(async move {
-            tokio::time::sleep(pause).await;
-            work.await;
-        });
-    }
-}
-
-/// Returns when a timeline is first used. If that takes longer than `idle`, it closes the files that opening it has read.
-async fn first_use(timeline: Arc<Timeline>, idle: Duration) {
-    while tokio::time::timeout(idle, timeline.claim().used()).await.is_err() {
-        if timeline.forget_data_keys() {
-            return timeline.claim().used().await;
-        }
+        running.start(node, pause, prefetch);
     }
 }

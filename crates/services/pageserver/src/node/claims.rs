@@ -8,11 +8,13 @@ use futures::{StreamExt, TryStreamExt};
 use lakebed_fair::Request;
 use lakebed_transport::Backoff;
 use lakebed_types::Lsn;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::attach::Begin;
 use super::pending::OPEN_TIMEOUT;
-use super::{Node, NodeError};
+use super::{Attached, Node, NodeError};
+use crate::clock::sleep_until;
 use crate::storage::manifest::ManifestError;
 use crate::timeline::claim::ClaimState;
 use crate::timeline::{Timeline, TimelineError};
@@ -21,7 +23,7 @@ use crate::timeline::{Timeline, TimelineError};
 const RETRY: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
 /// Concurrent claims when a whole shard is fenced.
 const CLAIMS_AT_ONCE: usize = 16;
-/// An unclaimed timeline keeps archived WAL from expiring for at most this long.
+/// An unclaimed timeline keeps archived WAL from expiring for at most this long, or twice that if it is closed.
 const WAL_HOLD: Duration = Duration::from_secs(3600);
 /// A request looks its timeline up at most this often.
 const LOOKUPS: usize = 4;
@@ -64,8 +66,11 @@ async fn fence(timeline: Arc<Timeline>) -> Result<(), TimelineError> {
 }
 
 /// Returns once no former owner can change these timelines. Fails if one has to be reopened first.
-pub(super) async fn fence_all(timelines: &[Arc<Timeline>]) -> Result<(), TimelineError> {
-    let claims: Vec<_> = timelines.iter().cloned().map(fence).collect();
+pub(super) async fn fence_all(node: &Node, timelines: &[Attached]) -> Result<(), NodeError> {
+    let unfenced = timelines.iter().filter(|timeline| timeline.is_unfenced());
+    let claims: Vec<_> = unfenced
+        .map(async |timeline| Ok(fence(node.open_attached(timeline).await?).await?))
+        .collect();
     let claims = futures::stream::iter(claims).buffer_unordered(CLAIMS_AT_ONCE);
     claims.try_collect().await
 }
@@ -76,31 +81,41 @@ pub(super) fn run(
     timeline: Arc<Timeline>,
     stop: CancellationToken,
 ) -> BoxFuture<'static, ()> {
+    if holds_wal(&timeline) {
+        timeline
+            .chores()
+            .claim_at
+            .get_or_insert(Instant::now() + WAL_HOLD);
+    }
     Box::pin(async move {
         stop.run_until_cancelled(claim_when_wanted(&node, &timeline))
             .await;
         if timeline.claim().state() == ClaimState::Outdated && !stop.is_cancelled() {
-            node.spawn(reopen(node.clone(), timeline));
+            let identity = &timeline.identity;
+            tracing::info!(timeline = %identity.timeline, shard = %identity.shard, "a former owner has stored a newer manifest; reopening the timeline");
+            node.spawn(reopen(node.clone(), Attached::Open(timeline)));
         }
     })
 }
 
-async fn claim_when_wanted(node: &Node, timeline: &Timeline) {
+fn holds_wal(timeline: &Timeline) -> bool {
     let segment = |lsn: Lsn| {
         lsn.0
             .checked_div(timeline.identity.cluster.wal_segment_bytes.into())
     };
-    let holds_wal = timeline
-        .claim()
-        .held_wal()
-        .is_some_and(|from| segment(from) < segment(timeline.disk_consistent()));
+    let held = timeline.claim().held_wal();
+    held.is_some_and(|from| segment(from) < segment(timeline.disk_consistent()))
+}
+
+async fn claim_when_wanted(node: &Node, timeline: &Timeline) {
+    let claim_at = timeline.chores().claim_at;
     let hold_ends = async {
-        tokio::time::sleep(WAL_HOLD).await;
+        sleep_until(claim_at).await;
         node.sweeps.acquire(Request::new(timeline.identity.owner())).await
     };
     let mut turn = tokio::select! {
         () = timeline.claim().wanted() => None,
-        turn = hold_ends, if holds_wal => Some(turn),
+        turn = hold_ends => Some(turn),
     };
     let mut backoff = Backoff::new(RETRY.0, RETRY.1);
     while let Err(error) = timeline.ensure_claimed().await {
@@ -119,14 +134,18 @@ async fn claim_when_wanted(node: &Node, timeline: &Timeline) {
 }
 
 /// Replaces a timeline, and the descendants that read through it. For them, this is the same as a restart.
-async fn reopen(node: Arc<Node>, outdated: Arc<Timeline>) {
-    let (identity, table) = (outdated.identity.clone(), &node.table);
+/// Boxed, because it starts the tasks that call it.
+pub(super) fn reopen(node: Arc<Node>, outdated: Attached) -> BoxFuture<'static, ()> {
+    Box::pin(reopen_from_storage(node, outdated))
+}
+
+async fn reopen_from_storage(node: Arc<Node>, outdated: Attached) {
+    let (identity, table) = (outdated.identity().clone(), &node.table);
     let key = (identity.tenant, identity.shard);
     let mut turn = table.turn(key).await;
-    let Some((mut attachment, closed)) = table.close_with_descendants(&outdated) else {
+    let Some((mut attachment, closed)) = table.take_with_descendants(&outdated) else {
         return;
     };
-    tracing::info!(timeline = %identity.timeline, shard = %key.1, "a former owner has stored a newer manifest; reopening the timeline");
     drop(outdated);
     for running in closed {
         running.timeline.mark_outdated().await;

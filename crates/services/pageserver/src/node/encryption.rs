@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use super::secondary::Secondaries;
 use super::storage::{NodeStorage, parse_key};
 use super::table::ShardTable;
-use super::{NodeError, ShardKey, blocking};
+use super::{Attached, NodeError, ShardKey, blocking};
 use crate::clock::sleep_until;
 use crate::read::page_cache::PageCache;
 use crate::storage::layer_store::is_plaintext;
@@ -108,13 +108,19 @@ impl<'a> TenantEncryptor<'a> {
     async fn encrypt_tenant(&self, tenant: TenantId, required: bool) -> Result<usize, NodeError> {
         let mut outcome = Ok(());
         if !required {
-            for timeline in self.table.timelines_of(tenant, None) {
-                outcome = outcome.and(timeline.encryptor().encrypt_objects().await);
+            for timeline in self.table.attached_to(tenant, None) {
+                match timeline {
+                    Attached::Open(open) => outcome = outcome.and(open.encryptor().encrypt_objects().await),
+                    // The next pass finds it open.
+                    Attached::Closed(closed) if closed.timeline.plaintext_objects > 0 => closed.want(),
+                    Attached::Closed(_) => {}
+                }
             }
         }
         let files = self.plaintext_files(tenant).await?;
         let places: HashSet<_> = files.iter().map(|file| (file.shard, file.timeline)).collect();
         for (shard, id) in &places {
+            // A closed timeline opens for the next pass.
             let timeline = self.table.timeline(tenant, shard.1, *id);
             for handle in timeline.map(|timeline| timeline.handles()).unwrap_or_default() {
                 outcome = outcome.and(
@@ -142,9 +148,7 @@ impl<'a> TenantEncryptor<'a> {
     /// Deletes a cached file that is still plaintext, unless its timeline is open or about to be.
     async fn remove_unused(&self, file: &Plaintext) -> Result<(), NodeError> {
         let in_use = || {
-            self.table
-                .timeline(file.shard.0, file.shard.1, file.timeline)
-                .is_ok()
+            self.table.has_timeline(file.shard, file.timeline)
                 || self.table.pending().shards().contains_key(&file.shard)
         };
         if in_use() {
@@ -180,7 +184,10 @@ impl<'a> TenantEncryptor<'a> {
             let mut again = None;
             for tenant in locked {
                 let mut closed = true;
-                for timeline in self.table.timelines_of(tenant, None) {
+                for timeline in self.table.attached_to(tenant, None) {
+                    let Attached::Open(timeline) = timeline else {
+                        continue;
+                    };
                     closed &= timeline.forget_data_keys();
                     pages.forget(timeline.identity.timeline);
                     tokio::task::yield_now().await;

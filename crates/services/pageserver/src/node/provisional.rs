@@ -19,7 +19,7 @@ use lakebed_types::{TenantId, TimelineId};
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::{Node, NodeError, OUTAGE_POLL, ShardKey};
+use super::{Attached, Node, NodeError, OUTAGE_POLL, ShardKey};
 use crate::timeline::{Identity, Timeline};
 use crate::write::feed;
 
@@ -97,10 +97,10 @@ pub(crate) async fn catalogue_of(
     tenant: TenantId,
     id: TimelineId,
 ) -> Result<Arc<Timeline>, NodeError> {
-    if let Ok(open) = node.table.catalogue_of(tenant, id) {
-        if !open.claim().is_admitted() {
+    if let Ok(found) = node.table.catalogue_of(tenant, id) {
+        if !matches!(&found, Attached::Open(open) if open.claim().is_admitted()) {
             node.keyring().check(tenant)?;
-            return find(node, (tenant, open.identity.shard), id).await;
+            return find(node, (tenant, found.identity().shard), id).await;
         }
     } else {
         let held = node.held_shards().into_keys();

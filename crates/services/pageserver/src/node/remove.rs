@@ -6,12 +6,12 @@ use std::sync::Arc;
 use lakebed_blobstore::{BlobStore, PartialUpload, paths};
 use lakebed_types::{Generation, TimelineId};
 
-use super::table::Running;
-use super::{Node, NodeError, ShardKey};
+use super::running::Running;
+use super::{Attached, Node, NodeError, ShardKey};
 use crate::split::deleting::Marker;
 use crate::storage::deletion;
 use crate::storage::manifest::Place;
-use crate::timeline::{Timeline, TimelineError};
+use crate::timeline::TimelineError;
 
 impl Node {
     /// Deletes a timeline: stops serving it, has its parent forget it, deletes its local files and its objects.
@@ -39,8 +39,8 @@ impl Node {
         generation: Generation,
         timeline: TimelineId,
     ) -> Result<(), NodeError> {
+        let was_open = self.table.has_timeline(key, timeline);
         let (running, others) = self.table.remove_timeline(key, generation, timeline)?;
-        let was_open = running.is_some();
         if let Some(running) = running {
             // Writes in flight finish first: one that is cancelled may still take effect later.
             running.timeline.end().await;
@@ -50,14 +50,19 @@ impl Node {
         // Before the parent forgets it: from then on what is left could not be read, and nobody would look for it.
         let place = Place::new(&self.storage.store(generation), key.0, key.1, timeline);
         deletion::delete(&self.storage.store(generation), &place, key, generation).await?;
-        let has_branch = |other: &Arc<Timeline>| other.kept_history().branches.contains_key(&timeline);
-        if !was_open && !others.iter().any(has_branch) {
+        if !was_open && !others.iter().any(|other| other.has_branch(timeline)) {
             // A former owner may still be creating it, and nothing would remove the branch point later.
-            super::claims::fence_all(&others).await?;
+            super::claims::fence_all(self, &others).await?;
         }
         // Also when it did not run here: the parent remembers it over a restart.
-        for other in others {
-            other.remove_branch(timeline).await?;
+        for other in &others {
+            match other {
+                Attached::Open(open) => open.remove_branch(timeline).await?,
+                Attached::Closed(closed) if closed.timeline.history().knows_branch(timeline) => {
+                    self.open_attached(other).await?.remove_branch(timeline).await?;
+                }
+                Attached::Closed(_) => {}
+            }
         }
         let _ = std::fs::remove_dir_all(self.storage.directory(key, timeline));
         self.pages.forget(timeline);

@@ -21,8 +21,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::attachments::parents_first;
-use super::table::Running;
-use super::{Node, NodeError, ShardKey, wait_for};
+use super::{Attached, Node, NodeError, ShardKey, wait_for};
 use crate::split::fill::{self, FillError, Progress};
 use crate::split::former_files::{FormerFiles, Stored};
 use crate::split::rename::Renamer;
@@ -164,11 +163,14 @@ impl Node {
         let _one = self.table.turn(key).await;
         let timelines = self.table.retire(key, generation)?;
         for timeline in &timelines {
-            timeline.retire();
-            timeline.flush().await?;
+            // A closed timeline has stored everything, and is retired when it opens.
+            if let Attached::Open(timeline) = timeline {
+                timeline.retire();
+                timeline.flush().await?;
+            }
         }
         // A former owner does not know that the shard is retired.
-        super::claims::fence_all(&timelines).await?;
+        super::claims::fence_all(self, &timelines).await?;
         self.attachments.save().await
     }
 
@@ -189,7 +191,7 @@ impl Node {
         };
         let (has_files, access) = (key.1.keeps_catalogue(), self.keyring().get(key.0)?);
         let store = self.storage.store(generation);
-        let read = timelines.iter().map(async |Running { timeline, spec, .. }| {
+        let read = timelines.iter().map(async |(timeline, spec)| {
             let place = Place::new(&store, from.0, from.1, spec.timeline);
             let named = (spec.timeline, spec.parent);
             let stored = Stored::decrypt(&store, &access, &place, named, has_files).await?;
@@ -200,7 +202,7 @@ impl Node {
         let mut read: HashMap<_, _> = read.try_collect().await?;
 
         let (mut all, mut take_over) = (FormerFiles::default(), Vec::new());
-        let specs = timelines.iter().map(|running| running.spec.clone()).collect();
+        let specs = timelines.iter().map(|(_, spec)| spec.clone()).collect();
         for spec in parents_first(specs).into_iter().flatten() {
             let Some((timeline, stored)) = read.remove(&spec.timeline) else {
                 continue;
@@ -210,6 +212,7 @@ impl Node {
                 false => None,
             };
             take_over.push(async move {
+                let timeline = &self.open_attached(timeline).await?;
                 // The flush below may store nothing, and the old shard is deleted on the strength of this manifest.
                 timeline.ensure_claimed().await?;
                 let upto = stored.upto;

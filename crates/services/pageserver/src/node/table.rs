@@ -1,31 +1,24 @@
-//! The shards that a node holds, with their generations and open timelines. Nothing here does I/O.
+//! The shards that a node holds, with their generations and timelines. Nothing here does I/O.
+
+mod timelines;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-use lakebed_layer::ImagePolicy;
 use lakebed_types::{Generation, ShardCount, ShardIdentity, TenantId, TimelineId};
-use tokio::sync::{OwnedMutexGuard, watch};
-use tokio_util::sync::CancellationToken;
+use tokio::sync::{Notify, OwnedMutexGuard};
 
+use self::timelines::ClosedEntry;
 use super::pending::PendingOpens;
-use super::{Attachment, NodeError, ShardKey, TimelineSpec};
+use super::running::Running;
+use super::{Attached, Attachment, NodeError, ShardKey, TimelineSpec};
 use crate::metrics::ShardTotals;
 use crate::timeline::Timeline;
-
-/// An open timeline, with the handles of its tasks.
-#[derive(Clone)]
-pub(super) struct Running {
-    pub timeline: Arc<Timeline>,
-    pub spec: TimelineSpec,
-    /// Sends the feed its safekeepers.
-    pub safekeepers: watch::Sender<Vec<String>>,
-    pub stop: CancellationToken,
-}
 
 struct Shard {
     generation: Generation,
     timelines: HashMap<TimelineId, Running>,
+    closed: HashMap<TimelineId, ClosedEntry>,
     /// Attached timelines that are not open yet, or cannot be opened.
     unopened: HashMap<TimelineId, TimelineSpec>,
     /// Timelines that were deleted without being open, whose import may still arrive.
@@ -50,6 +43,7 @@ impl Shard {
         Shard {
             generation,
             timelines: Default::default(),
+            closed: Default::default(),
             retired: false,
             unopened: Default::default(),
             aborted: HashSet::new(),
@@ -63,15 +57,50 @@ impl Shard {
     }
 
     fn open_timelines(&self) -> impl Iterator<Item = Arc<Timeline>> {
-        self.timelines.values().map(|running| running.timeline.clone())
+        self.timelines.values().map(Running::lend)
+    }
+
+    fn attached(&self) -> impl Iterator<Item = Attached> {
+        let closed = self.closed.values().map(ClosedEntry::attached);
+        self.open_timelines().map(Attached::Open).chain(closed)
+    }
+
+    fn count(&self) -> usize {
+        self.timelines.len() + self.closed.len()
+    }
+
+    /// Whether the timeline is open or closed.
+    fn has(&self, id: TimelineId) -> bool {
+        self.timelines.contains_key(&id) || self.closed.contains_key(&id)
+    }
+
+    /// A lookup, which counts as a use.
+    fn find(&self, id: TimelineId) -> Option<Attached> {
+        let Some(running) = self.timelines.get(&id) else {
+            return self.closed.get(&id).map(ClosedEntry::attached);
+        };
+        running.usage.note();
+        Some(Attached::Open(running.lend()))
+    }
+
+    /// The timelines that read from this one.
+    fn children(&self, id: TimelineId) -> impl Iterator<Item = TimelineId> {
+        let open = self
+            .timelines
+            .iter()
+            .filter(move |(_, it)| it.timeline.hangs_on(id));
+        let closed = self.closed.iter().filter(move |(_, it)| it.parent() == Some(id));
+        open.map(|(id, _)| *id).chain(closed.map(|(id, _)| *id))
     }
 
     fn spec(&self, id: TimelineId) -> Option<&TimelineSpec> {
         let open = self.timelines.get(&id).map(|running| &running.spec);
-        open.or_else(|| self.unopened.get(&id))
+        let closed = || self.closed.get(&id).map(|entry| &*entry.spec);
+        open.or_else(closed).or_else(|| self.unopened.get(&id))
     }
 
     fn take_running(&mut self) -> Vec<Running> {
+        self.closed.clear();
         std::mem::take(&mut self.timelines).into_values().collect()
     }
 }
@@ -92,6 +121,7 @@ pub(super) struct ShardTable {
     turns: Turns,
     import_turns: Turns,
     pending: PendingOpens,
+    opened: Notify,
 }
 
 impl ShardTable {
@@ -123,45 +153,6 @@ impl ShardTable {
         shards.get(&key).is_some_and(|shard| shard.spec(id).is_some())
     }
 
-    pub fn timeline(
-        &self,
-        tenant: TenantId,
-        shard: ShardIdentity,
-        id: TimelineId,
-    ) -> Result<Arc<Timeline>, NodeError> {
-        let shards = self.read();
-        let found = shards
-            .get(&(tenant, shard))
-            .filter(|found| !found.released)
-            .ok_or(NodeError::NotAttached { tenant, shard })?;
-        found
-            .timelines
-            .get(&id)
-            .map(|running| running.timeline.clone())
-            .ok_or(NodeError::NoTimeline(id))
-    }
-
-    pub fn catalogue_of(&self, tenant: TenantId, id: TimelineId) -> Result<Arc<Timeline>, NodeError> {
-        let shards = self.read();
-        let own = of_tenant(&shards, tenant).filter(|(shard, _)| shard.keeps_catalogue());
-        let found = own.filter_map(|(shard, found)| Some((shard.count().get(), found.timelines.get(&id)?)));
-        found
-            .min_by_key(|(count, _)| *count)
-            .map(|(_, running)| running.timeline.clone())
-            .ok_or(NodeError::NoTimeline(id))
-    }
-
-    pub fn timelines(&self) -> Vec<Arc<Timeline>> {
-        self.read().values().flat_map(Shard::open_timelines).collect()
-    }
-
-    /// A tenant's open timelines, in one shard or in all.
-    pub fn timelines_of(&self, tenant: TenantId, only: Option<ShardIdentity>) -> Vec<Arc<Timeline>> {
-        let shards = self.read();
-        let own = of_tenant(&shards, tenant).filter(|(shard, _)| only.is_none_or(|only| only == *shard));
-        own.flat_map(|(_, found)| found.open_timelines()).collect()
-    }
-
     pub fn totals(&self, key: ShardKey) -> Arc<ShardTotals> {
         self.read()
             .get(&key)
@@ -169,18 +160,15 @@ impl ShardTable {
             .unwrap_or_default()
     }
 
-    /// Of the shards that have an open timeline.
+    /// Of the shards that have a timeline.
     pub fn all_totals(&self) -> Vec<(ShardKey, Arc<ShardTotals>)> {
         let shards = self.read();
-        let open = shards.iter().filter(|(_, shard)| !shard.timelines.is_empty());
+        let open = shards.iter().filter(|(_, shard)| shard.count() > 0);
         open.map(|(key, shard)| (*key, shard.totals.clone())).collect()
     }
 
     pub fn timeline_count(&self) -> u64 {
-        self.read()
-            .values()
-            .map(|shard| shard.timelines.len() as u64)
-            .sum()
+        self.read().values().map(|shard| shard.count() as u64).sum()
     }
 
     /// The shard's latest generation here, even if it was dropped.
@@ -223,7 +211,7 @@ impl ShardTable {
             || self.pending.shards().keys().any(|key| key.0 == tenant)
     }
 
-    /// A tenant's plaintext layers in object storage. A timeline that is not open counts as one.
+    /// A tenant's plaintext layers in object storage. A timeline that is not opened yet counts as one.
     pub fn plaintext_objects(&self, tenant: TenantId) -> u64 {
         let shards = self.read();
         let pending = self.pending.shards();
@@ -234,7 +222,11 @@ impl ShardTable {
             let open = shard
                 .open_timelines()
                 .map(|timeline| timeline.encryptor().plaintext_objects());
-            open.sum::<u64>() + shard.unopened.len() as u64
+            let closed = shard
+                .closed
+                .values()
+                .map(|it| it.closed.timeline.plaintext_objects);
+            open.chain(closed).sum::<u64>() + shard.unopened.len() as u64
         });
         pending.chain(held).sum()
     }
@@ -246,18 +238,22 @@ impl ShardTable {
         let mut pending = self.pending.shards().clone();
         let attachment = |((tenant, shard), found): (&ShardKey, &Shard)| {
             let running = found.timelines.values().map(|running| running.spec.clone());
+            let closed = found
+                .closed
+                .values()
+                .map(|entry| TimelineSpec::clone(&entry.spec));
             let mut left = found.unopened.clone();
             let expected = pending.remove(&(*tenant, *shard));
             let expected = expected.into_iter().flat_map(|expected| expected.timelines);
             left.extend(expected.map(|spec| (spec.timeline, spec)));
             // One that is about to be reopened may still run.
-            left.retain(|timeline, _| !found.timelines.contains_key(timeline));
+            left.retain(|timeline, _| !found.has(*timeline));
             Attachment {
                 tenant: *tenant,
                 shard: *shard,
                 generation: found.generation,
                 retired: found.retired,
-                timelines: running.chain(left.into_values()).collect(),
+                timelines: running.chain(closed).chain(left.into_values()).collect(),
             }
         };
         let kept = shards.iter().filter(|(_, shard)| !shard.dropped);
@@ -315,39 +311,6 @@ impl ShardTable {
         (shard.opens_in_bulk && !shard.retired).then_some(shard.tenure)
     }
 
-    /// Makes an open timeline and its descendants pending again. Returns `None` if it was closed already.
-    pub fn close_with_descendants(&self, timeline: &Arc<Timeline>) -> Option<(Attachment, Vec<Running>)> {
-        let (identity, is_it) = (&timeline.identity, |other: &Arc<Timeline>| {
-            Arc::ptr_eq(other, timeline)
-        });
-        let mut shards = self.write();
-        let shard = shards.get_mut(&(identity.tenant, identity.shard))?;
-        shard
-            .timelines
-            .get(&identity.timeline)
-            .filter(|running| is_it(&running.timeline))?;
-        let (mut closed, mut next) = (Vec::from_iter(shard.timelines.remove(&identity.timeline)), 0);
-        while let Some(parent) = closed.get(next).map(|running| running.timeline.clone()) {
-            if !parent.kept_history().branches.is_empty() {
-                let children = shard
-                    .timelines
-                    .extract_if(|_, other| other.timeline.hangs_on(parent.identity.timeline));
-                closed.extend(children.map(|(_, running)| running));
-            }
-            next += 1;
-        }
-        let attachment = Attachment {
-            tenant: identity.tenant,
-            shard: identity.shard,
-            generation: shard.generation,
-            timelines: closed.iter().map(|running| running.spec.clone()).collect(),
-            retired: shard.retired,
-        };
-        shard.opens_in_bulk |= closed.len() > 1;
-        self.pending.insert(attachment.clone());
-        Some((attachment, closed))
-    }
-
     /// Notes what is about to be opened. It stays in the list on local disk, whether it can be opened or not.
     /// Returns the timelines whose description is new.
     pub fn list_unopened(&self, key: ShardKey, specs: &[TimelineSpec]) -> Vec<TimelineId> {
@@ -360,41 +323,12 @@ impl ShardTable {
                 .iter()
                 .filter(|spec| shard.spec(spec.timeline) != Some(spec)),
         );
-        let new = changed
-            .iter()
-            .filter(|spec| !shard.timelines.contains_key(&spec.timeline));
-        shard
-            .unopened
-            .extend(new.map(|&spec| (spec.timeline, spec.clone())));
+        for spec in &changed {
+            if !shard.has(spec.timeline) {
+                shard.unopened.insert(spec.timeline, TimelineSpec::clone(spec));
+            }
+        }
         changed.iter().map(|spec| spec.timeline).collect()
-    }
-
-    /// Applies a new description to an open timeline. Returns false if it is not open.
-    pub fn update(&self, key: ShardKey, spec: &TimelineSpec, images: ImagePolicy) -> bool {
-        let mut shards = self.write();
-        let timelines = shards.get_mut(&key).map(|shard| &mut shard.timelines);
-        let Some(running) = timelines.and_then(|timelines| timelines.get_mut(&spec.timeline)) else {
-            return false;
-        };
-        running.spec.parent = spec.parent;
-        if running.spec.kept != spec.kept {
-            running.spec.kept = spec.kept.clone();
-            running.timeline.allow(spec.kept.clone());
-        }
-        if running.spec.images != spec.images {
-            running.spec.images = spec.images;
-            running.timeline.set_image_policy(images);
-        }
-        if running.spec.safekeepers != spec.safekeepers {
-            running.spec.safekeepers.clone_from(&spec.safekeepers);
-            running.safekeepers.send_replace(spec.safekeepers.clone());
-        }
-        true
-    }
-
-    pub fn is_unopened(&self, key: ShardKey, timeline: TimelineId) -> bool {
-        let is_listed = |shard: &Shard| shard.unopened.contains_key(&timeline);
-        self.read().get(&key).is_some_and(is_listed)
     }
 
     /// The newest description of a timeline that is attached, or about to be resumed, and not open.
@@ -406,7 +340,7 @@ impl ShardTable {
                 let spec = next.timelines.iter().find(|spec| spec.timeline == id)?;
                 Some((next.generation, spec.clone()))
             }
-            (Some(held), _) if !held.dropped && !held.timelines.contains_key(&id) => {
+            (Some(held), _) if !held.dropped && !held.has(id) => {
                 Some((held.generation, held.unopened.get(&id)?.clone()))
             }
             _ => None,
@@ -416,40 +350,8 @@ impl ShardTable {
     pub fn unlist_unopened(&self, key: ShardKey, timeline: TimelineId) {
         if let Some(shard) = self.write().get_mut(&key) {
             shard.unopened.remove(&timeline);
+            shrink(&mut shard.unopened);
         }
-    }
-
-    /// Makes an opened timeline available to requests.
-    pub fn insert(&self, key: ShardKey, running: Running) {
-        let (id, mut shards) = (running.spec.timeline, self.write());
-        if let Some(shard) = shards.get_mut(&key) {
-            if shard.retired {
-                running.timeline.retire();
-            }
-            shard.timelines.insert(id, running);
-        }
-        // Under the lock, so that `attachments` finds the timeline in one of the two.
-        self.pending.opened(key, id);
-    }
-
-    /// Removes a timeline that has no branches. Returns it if it was open, and the shard's other timelines.
-    pub fn remove_timeline(
-        &self,
-        key: ShardKey,
-        generation: Generation,
-        timeline: TimelineId,
-    ) -> Result<(Option<Running>, Vec<Arc<Timeline>>), NodeError> {
-        let mut shards = self.write();
-        let found = owned(&mut shards, key, generation)?;
-        let is_child = |other: &&Running| other.timeline.hangs_on(timeline);
-        if let Some(child) = found.timelines.values().find(is_child) {
-            let child = child.spec.timeline;
-            return Err(NodeError::HasBranch { timeline, child });
-        }
-        found.unopened.remove(&timeline);
-        let running = found.timelines.remove(&timeline);
-        found.aborted.extend(running.is_none().then_some(timeline));
-        Ok((running, found.open_timelines().collect()))
     }
 
     /// Refuses the import of a timeline that was deleted, or into a shard that is not owned at `generation`.
@@ -468,12 +370,12 @@ impl ShardTable {
         }
     }
 
-    /// Marks a shard as retired, and returns the timelines that are open already.
-    pub fn retire(&self, key: ShardKey, generation: Generation) -> Result<Vec<Arc<Timeline>>, NodeError> {
+    /// Marks a shard as retired, and returns the timelines that it has already.
+    pub fn retire(&self, key: ShardKey, generation: Generation) -> Result<Vec<Attached>, NodeError> {
         let mut shards = self.write();
         let shard = owned(&mut shards, key, generation)?;
         shard.retired = true;
-        Ok(shard.open_timelines().collect())
+        Ok(shard.attached().collect())
     }
 
     /// The timelines of a new shard, or `None` if it has taken over already.
@@ -481,10 +383,18 @@ impl ShardTable {
         &self,
         key: ShardKey,
         generation: Generation,
-    ) -> Result<Option<Vec<Running>>, NodeError> {
+    ) -> Result<Option<Vec<(Attached, TimelineSpec)>>, NodeError> {
         let mut shards = self.write();
         let shard = owned(&mut shards, key, generation)?;
-        Ok((!shard.took_over).then(|| shard.timelines.values().cloned().collect()))
+        let open = shard
+            .timelines
+            .values()
+            .map(|it| (Attached::Open(it.lend()), it.spec.clone()));
+        let closed = shard
+            .closed
+            .values()
+            .map(|it| (it.attached(), TimelineSpec::clone(&it.spec)));
+        Ok((!shard.took_over).then(|| open.chain(closed).collect()))
     }
 
     pub fn finish_takeover(&self, key: ShardKey, generation: Generation) -> Result<(), NodeError> {
@@ -524,6 +434,13 @@ impl Turns {
     fn next(&self, key: ShardKey) -> impl Future<Output = OwnedMutexGuard<()>> + use<> {
         let mut turns = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         turns.entry(key).or_default().clone().lock_owned()
+    }
+}
+
+/// Frees the room that a map needed only while a whole shard was opened.
+fn shrink<T>(map: &mut HashMap<TimelineId, T>) {
+    if map.len() < map.capacity() / 4 {
+        map.shrink_to(map.len() * 2);
     }
 }
 

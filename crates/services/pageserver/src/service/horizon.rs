@@ -10,18 +10,16 @@ use tonic::Status;
 use super::status;
 use crate::catalogue::times::undated_end;
 use crate::clock::unix_micros;
+use crate::node::Closed;
 use crate::timeline::Timeline;
 
 /// Longest text that names who holds a lease, in bytes.
 const MAX_HOLDER_BYTES: usize = 255;
 
-/// The end of the last commit before the window, or the timeline's start.
+/// The start of the window, if it is limited by time, and its end.
 ///
-/// Two clocks have to agree that time has passed: that of who asks and this node's. One that jumps ahead gives up nothing.
-pub(super) fn find(
-    timeline: &Timeline,
-    request: &v1::FindHorizonRequest,
-) -> Result<v1::FindHorizonResponse, Status> {
+/// Two clocks have to agree that time has passed: the caller's and this node's. One that jumps ahead gives up nothing.
+fn window(request: &v1::FindHorizonRequest) -> (Option<i64>, i64) {
     let now = unix_micros().min(request.now_unix_micros);
     let cut = request.window_seconds.map(|seconds| {
         let micros = i64::try_from(seconds)
@@ -29,6 +27,35 @@ pub(super) fn find(
             .saturating_mul(1_000_000);
         now.saturating_sub(micros)
     });
+    (cut, now)
+}
+
+/// As [`find`], if none of a closed timeline's own history has expired. The controllers ask that every hour.
+pub(super) fn find_closed(
+    closed: &Closed,
+    request: &v1::FindHorizonRequest,
+) -> Option<v1::FindHorizonResponse> {
+    let (cut, now) = window(request);
+    let start = closed.timeline.identity.start;
+    let first = closed.summary.first_commit_unix_micros;
+    let wal_bytes = closed.summary.last_record().0 - start.0;
+    let is_retained = |first| {
+        cut.is_none_or(|cut| cut < first) && request.window_bytes.is_none_or(|bytes| wal_bytes <= bytes)
+    };
+    first.is_none_or(is_retained).then_some(v1::FindHorizonResponse {
+        at_end: first.is_none(),
+        lsn: start.0,
+        unix_micros: 0,
+        now_unix_micros: now,
+    })
+}
+
+/// The end of the last commit before the window, or the timeline's start.
+pub(super) fn find(
+    timeline: &Timeline,
+    request: &v1::FindHorizonRequest,
+) -> Result<v1::FindHorizonResponse, Status> {
+    let (cut, now) = window(request);
     let by_time = timeline.catalogue(|catalogue| catalogue.horizon_at(cut?, now));
     let horizon_up_to = |end: Lsn| {
         let by_bytes = request.window_bytes.map(|bytes| Lsn(end.0.saturating_sub(bytes)));

@@ -1,24 +1,24 @@
 //! The figures, layers and hot pages of a shard as a message.
 
 use std::cmp::Reverse;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use lakebed_layer::{LayerDesc, LayerKind};
 use lakebed_proto::v1::{self, HotOrder};
-use lakebed_types::{Lsn, PageKey};
+use lakebed_types::PageKey;
 
-use crate::node::Node;
+use crate::node::{Attached, Node};
 use crate::read::hot::{Heat, Order, PageName};
+use crate::summary::figures;
 use crate::timeline::Timeline;
 
 /// Keeps a response well below the 4 MiB that clients accept.
 const MAX_LAYERS: u32 = 20_000;
 
 /// The figures of many timelines.
-pub(super) fn all(timelines: &[Arc<Timeline>]) -> v1::ShardInspection {
+pub(super) fn all(timelines: &[Attached]) -> v1::ShardInspection {
     v1::ShardInspection {
-        timelines: timelines.iter().map(|timeline| figures(timeline)).collect(),
+        timelines: timelines.iter().map(Attached::figures).collect(),
         ..Default::default()
     }
 }
@@ -38,28 +38,6 @@ pub(super) fn one(
             request.hot_order(),
             request.max_hot_pages as usize,
         ),
-    }
-}
-
-fn figures(timeline: &Timeline) -> v1::TimelineFigures {
-    let (identity, map) = (&timeline.identity, timeline.layer_map());
-    // In this order, so that the upload is never ahead.
-    let (uploaded, last_record) = (timeline.disk_consistent(), timeline.last_record());
-    let commit_time = |lsn: Lsn| {
-        let commit = timeline.catalogue(|catalogue| catalogue.commit_at(lsn));
-        commit.map_or(0, |(_, unix_micros)| unix_micros)
-    };
-    let history = map.layers().filter(|desc| desc.kind == LayerKind::History);
-    v1::TimelineFigures {
-        timeline: identity.timeline.0.to_vec().into(),
-        last_record_lsn: last_record.0,
-        uploaded_lsn: uploaded.0,
-        layers: map.layers().count() as u64,
-        layer_bytes: map.layers().map(|desc| desc.bytes).sum(),
-        history_bytes: history.map(|desc| desc.bytes).sum(),
-        start_unix_micros: commit_time(identity.start),
-        last_commit_unix_micros: commit_time(last_record),
-        stopped: timeline.stopped().unwrap_or_default(),
     }
 }
 

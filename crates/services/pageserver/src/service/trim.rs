@@ -25,10 +25,8 @@ impl TimelineTrims for Trims {
         let request = request.into_inner();
         let key = convert::shard(request.shard.as_ref()).map_err(invalid)?;
         let (id, keep) = (timeline_id(&request.timeline)?, Lsn(request.keep_lsn));
-        let timeline = self
-            .0
-            .owned_timeline(key, Generation(request.generation), id)
-            .map_err(status)?;
+        let timeline = self.0.open_owned(key, Generation(request.generation), id).await;
+        let timeline = timeline.map_err(status)?;
         if keep < timeline.identity.start {
             return Err(Status::invalid_argument(format!(
                 "cannot trim timeline {id} at {keep}, which is before its start"

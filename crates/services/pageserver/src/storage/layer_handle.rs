@@ -293,6 +293,11 @@ impl LayerHandle {
         self.look(|state| state.retired)
     }
 
+    pub(crate) fn is_downloading(&self) -> bool {
+        let fetching = self.fetching.lock().unwrap_or_else(PoisonError::into_inner);
+        fetching.is_some()
+    }
+
     /// Closes its file unless a reader holds it; the next read opens it again. Returns whether it is closed.
     pub(crate) fn close(&self) -> bool {
         self.close_partial();

@@ -238,10 +238,13 @@ impl LayerStore {
         }
     }
 
-    /// Skips the names that `other` has given out.
-    pub(crate) fn continue_after(&self, other: &LayerStore) {
-        self.next_number
-            .fetch_max(other.next_number.load(Ordering::Relaxed), Ordering::Relaxed);
+    pub(crate) fn next_number(&self) -> u64 {
+        self.next_number.load(Ordering::Relaxed)
+    }
+
+    /// Skips the names before this number, which another store has given out.
+    pub(crate) fn continue_at(&self, number: u64) {
+        self.next_number.fetch_max(number, Ordering::Relaxed);
     }
 
     /// Begins a new layer.

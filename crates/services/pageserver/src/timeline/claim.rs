@@ -116,6 +116,12 @@ impl Claim {
         is_pending(self.state())
     }
 
+    /// Whether a claim is wanted, and not made yet.
+    pub fn is_awaited(&self) -> bool {
+        let now = *self.signals.borrow();
+        now.wanted && is_pending(now.state)
+    }
+
     /// Returns when a claim is wanted, or has been made.
     pub async fn wanted(&self) {
         self.until(|now| now.wanted || !is_pending(now.state)).await;

@@ -186,6 +186,10 @@ impl Detacher {
         }
     }
 
+    pub fn is_detaching(&self) -> bool {
+        self.wanted.load(Ordering::Relaxed) && !self.detached().done
+    }
+
     pub fn hangs_on(&self, timeline: TimelineId) -> bool {
         let links = [self.common.parent(), self.former().clone()];
         links

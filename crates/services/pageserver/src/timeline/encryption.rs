@@ -29,6 +29,10 @@ impl Encryptor {
         self.plaintext_objects.load(Ordering::Relaxed)
     }
 
+    pub(super) fn set_plaintext_objects(&self, count: u64) {
+        self.plaintext_objects.store(count, Ordering::Relaxed);
+    }
+
     /// Encrypts every plaintext layer in object storage: current, historical and obsolete ones alike. The tenant must be
     /// encrypted already. One layer that fails does not hold up the others.
     pub async fn encrypt_objects(&self) -> Result<(), TimelineError> {
@@ -45,8 +49,7 @@ impl Encryptor {
         self.layers.files().abort_uploads().await?;
         drop(no_uploads);
         let objects = self.layers.files().plaintext_objects(&self.layers.map()).await?;
-        self.plaintext_objects
-            .store(objects.len() as u64, Ordering::Relaxed);
+        self.set_plaintext_objects(objects.len() as u64);
         let mut outcome = Ok(());
         for (id, bytes) in objects {
             match self.layers.encrypt_object(id, bytes).await {

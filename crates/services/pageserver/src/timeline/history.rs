@@ -46,8 +46,8 @@ pub struct Kept {
 }
 
 /// What is kept, as of one moment.
-#[derive(Debug, Default)]
-pub(super) struct History {
+#[derive(Clone, Debug, Default)]
+pub(crate) struct History {
     /// Zero as long as nothing was given up.
     horizon: Lsn,
     branches: BTreeMap<TimelineId, Lsn>,
@@ -65,7 +65,7 @@ pub(super) struct History {
 
 /// Why a lease is not granted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum NoLease {
+pub(crate) enum NoLease {
     /// The LSN is not kept any more.
     NotKept,
     /// There are too many.
@@ -132,6 +132,19 @@ impl History {
     /// Forgets a branch whose creation was aborted.
     pub fn abort_branch(&mut self, branch: TimelineId) {
         self.pending_branches.remove(&branch);
+    }
+
+    pub fn has_branches(&self) -> bool {
+        !self.branches.is_empty()
+    }
+
+    pub fn has_branch(&self, branch: TimelineId) -> bool {
+        self.branches.contains_key(&branch)
+    }
+
+    /// As [`History::has_branch`], or the branch is being made.
+    pub fn knows_branch(&self, branch: TimelineId) -> bool {
+        self.has_branch(branch) || self.pending_branches.contains_key(&branch)
     }
 
     /// Branches that begin at `lsn`.
@@ -371,6 +384,12 @@ impl Retention {
     pub fn release(&self, lsn: Lsn, holder: &str) {
         self.write().release(lsn, holder);
         self.common.compaction_due.notify_one();
+    }
+
+    /// Whether it has no lease, and no rise of the horizon that waits for a time.
+    pub fn is_at_rest(&self) -> bool {
+        let history = self.read();
+        history.leases.is_empty() && history.next_change().is_none()
     }
 
     pub async fn merges_may_be_due(&self) {

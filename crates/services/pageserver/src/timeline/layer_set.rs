@@ -3,8 +3,9 @@
 //! A commit follows [`durable_steps`]: it uploads the new layers, stores a manifest that names them, and only then shows
 //! them to reads. An obsolete layer's object stays until every manifest that names it is deleted ([`LayerSet::sweep`]).
 
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,7 +16,7 @@ use lakebed_layer::{
     durable_steps,
 };
 use lakebed_types::{Generation, Lsn, PageKey, TimelineId};
-use tokio::sync::{Mutex, Notify, OwnedMutexGuard, watch};
+use tokio::sync::{Mutex, MutexGuard, Notify, OwnedMutexGuard, watch};
 
 use super::claim::{Claim, ClaimState};
 use super::history::Retention;
@@ -91,13 +92,14 @@ impl LayerSet {
         retention: &Arc<Retention>,
         manifests: ManifestWriter,
         storage: Storage,
+        files: Option<Arc<LayerStore>>,
     ) -> Arc<Self> {
         let (local, remote) = ((storage.directory, storage.disk), manifests.place().directory());
         let numbers = (common.identity.generation, manifests.first_layer_number());
         Arc::new(LayerSet {
             common: common.clone(),
             retention: retention.clone(),
-            files: Arc::new(LayerStore::new(local, storage.store, remote, numbers)),
+            files: files.unwrap_or_else(|| Arc::new(LayerStore::new(local, storage.store, remote, numbers))),
             disk_consistent: watch::Sender::new(manifests.header().disk_consistent),
             claim: manifests.shared_claim(),
             manifests: Arc::new(Mutex::new(manifests)),
@@ -105,14 +107,17 @@ impl LayerSet {
         })
     }
 
-    /// Installs the layers of a manifest, and loads the catalogue from them.
-    pub async fn load(&self, map: Arc<LayerMap>) -> Result<(), TimelineError> {
+    /// Installs the layers of a manifest, and loads the catalogue from them. Some may have a handle already.
+    pub async fn load(&self, map: Arc<LayerMap>, handles: &[Arc<LayerHandle>]) -> Result<(), TimelineError> {
         let map = map.with_safe_dates().map_or(map, Arc::new);
-        let handle = |desc: &LayerDesc| match self.common.fetcher.provisional() {
-            Some(_) => (desc.id, LayerHandle::of_provisional(desc, &self.files)),
-            None => (desc.id, LayerHandle::of_stored(desc, &self.files)),
-        };
-        let open = map.layers().map(handle).collect();
+        let mut open = BTreeMap::from_iter(handles.iter().map(|handle| (handle.desc.id, handle.clone())));
+        for desc in map.layers() {
+            open.entry(desc.id)
+                .or_insert_with(|| match self.common.fetcher.provisional() {
+                    Some(_) => LayerHandle::of_provisional(desc, &self.files),
+                    None => LayerHandle::of_stored(desc, &self.files),
+                });
+        }
         let layers = Arc::new(Layers { map, open });
         // A shard that was split off shard 0 has layers with the whole catalogue.
         let whole = self.common.identity.shard.keeps_catalogue();
@@ -132,9 +137,6 @@ impl LayerSet {
             self.common.catalogue.change(load)?;
         }
         self.common.write(|state| state.committed.layers = layers);
-        if !self.claim.is_pending() {
-            self.sweep_due.notify_one();
-        }
         Ok(())
     }
 
@@ -158,12 +160,16 @@ impl LayerSet {
     }
 
     pub fn try_supersede(&self, by: Generation) -> bool {
-        let idle = self.manifests.try_lock();
-        idle.map(|mut manifests| manifests.mark_superseded(by)).is_ok()
+        let idle = self.try_lock();
+        idle.map(|mut manifests| manifests.mark_superseded(by)).is_some()
     }
 
     pub fn files(&self) -> &LayerStore {
         &self.files
+    }
+
+    pub fn weak_files(&self) -> Weak<LayerStore> {
+        Arc::downgrade(&self.files)
     }
 
     pub fn map(&self) -> Arc<LayerMap> {
@@ -185,6 +191,10 @@ impl LayerSet {
     /// Excludes other commits, sweeps and the timeline's deletion.
     pub async fn lock(&self) -> OwnedMutexGuard<ManifestWriter> {
         self.manifests.clone().lock_owned().await
+    }
+
+    pub fn try_lock(&self) -> Option<MutexGuard<'_, ManifestWriter>> {
+        self.manifests.try_lock().ok()
     }
 
     /// Starts a layer on local disk.
@@ -236,7 +246,7 @@ impl LayerSet {
     /// Takes the imported layers of another set with the same directory. This one must be empty.
     pub fn adopt(&self, other: &LayerSet) {
         let layers = other.common.layers();
-        self.files.continue_after(&other.files);
+        self.files.continue_at(other.files.next_number());
         self.common.write(|state| state.committed.layers = layers);
     }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use lakebed_blobstore::{BlobError, BlobStore, Listed};
 use lakebed_layer::{LayerId, LayerMap};
+use lakebed_storage_format::manifest::encode;
 use lakebed_types::{Generation, Lsn, PageKey, TimelineId};
 use tokio::time::Instant;
 
@@ -16,7 +17,7 @@ use crate::storage::layer_handle::LayerHandle;
 use crate::storage::layer_store::LayerStore;
 use crate::storage::manifest;
 use crate::storage::manifest::log::Log;
-use crate::storage::manifest::{Gone, KeptLease, Manifest, ManifestError, Parent, Place, Version};
+use crate::storage::manifest::{Gone, KeptLease, Manifest, ManifestError, Object, Parent, Place, Version};
 use crate::storage::manifest_copy::ManifestCopy;
 
 /// Limit on the uploads of failed commits that are remembered for deletion. `lakebed scrub` finds any others.
@@ -61,6 +62,19 @@ pub(super) struct ManifestWriter {
     uncommitted: Vec<LayerId>,
     stored_at: Instant,
     whole_stored_at: Instant,
+}
+
+/// The [`ManifestWriter`] of a closed timeline.
+#[derive(Debug)]
+pub(super) struct ClosedManifests {
+    pub claim: ClaimState,
+    /// Encoded, because the maps of a decoded one take kilobytes.
+    newest: Box<[u8]>,
+    version: Version,
+    sequence: u64,
+    first_stored: Option<Version>,
+    origin: Origin,
+    stored_at: Instant,
 }
 
 impl ManifestWriter {
@@ -120,6 +134,54 @@ impl ManifestWriter {
             origin: found.origin,
             ..Self::after(identity, store, &found.manifest, found.version)?
         })
+    }
+
+    /// Returns `None` unless the manifests are its own, and name everything that it has uploaded.
+    pub fn close(&self) -> Option<ClosedManifests> {
+        self.check_owner().ok()?;
+        let log = self.log.as_ref()?;
+        if !self.uncommitted.is_empty() || self.staged.values().any(|handle| handle.strong_count() > 0) {
+            return None;
+        }
+        // A sweep may have deleted obsolete layers since it was stored.
+        let newest = Manifest {
+            gone: self.gone.clone(),
+            ..log.newest().clone()
+        };
+        let version = log.newest_version();
+        Some(ClosedManifests {
+            claim: self.claim.state(),
+            newest: encode(&self.place.path(version), &newest).ok()?[..].into(),
+            version,
+            sequence: self.sequence,
+            first_stored: self.first_stored,
+            origin: self.origin,
+            stored_at: self.stored_at,
+        })
+    }
+
+    /// The inverse of [`ManifestWriter::close`]. Also returns the layers.
+    pub fn reopen(
+        identity: &Identity,
+        store: &BlobStore,
+        closed: &ClosedManifests,
+        copy: ManifestCopy,
+    ) -> Result<(Self, Arc<LayerMap>), ManifestError> {
+        let Object::Whole(manifest) = manifest::parse("a closed timeline's manifest", &closed.newest)? else {
+            unreachable!("a whole manifest was encoded");
+        };
+        let mut writer = ManifestWriter {
+            sequence: closed.sequence,
+            first_stored: closed.first_stored,
+            origin: closed.origin,
+            stored_at: closed.stored_at,
+            copy: Some(copy),
+            claim: Arc::new(Claim::new(closed.claim, manifest.horizon.max(identity.start))),
+            ..Self::after(identity, store, &manifest, closed.version)?
+        };
+        // The stored object may be a difference, on which a new chain cannot begin.
+        writer.end_differences();
+        Ok((writer, manifest.map))
     }
 
     fn after(

@@ -36,15 +36,47 @@ const LAST_WORD: Duration = Duration::from_secs(3);
 /// How long one layer may take.
 const PATIENCE: Duration = Duration::from_secs(600);
 
+/// When the layers that were read before a timeline was opened are fetched.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Prefetch {
+    Now,
+    /// This node had the timeline last, so most of them are local.
+    AtFirstUse,
+    Never,
+}
+
+impl Prefetch {
+    /// For tasks that start again. A claimed timeline has had its turn.
+    pub fn after_pause(timeline: &Timeline) -> Prefetch {
+        match timeline.claim().is_pending() {
+            true => Prefetch::AtFirstUse,
+            false => Prefetch::Never,
+        }
+    }
+}
+
 /// Warms a timeline up, then records which layers are read and closes their files when none was read for `idle`. Runs
 /// until stopped.
-pub(crate) async fn run(timeline: Arc<Timeline>, idle: Duration, stop: CancellationToken) {
+pub(crate) async fn run(
+    timeline: Arc<Timeline>,
+    prefetch: Prefetch,
+    idle: Duration,
+    stop: CancellationToken,
+) {
+    if prefetch == Prefetch::AtFirstUse
+        && stop
+            .run_until_cancelled(first_use(&timeline, idle))
+            .await
+            .is_none()
+    {
+        return;
+    }
     let identity = &timeline.identity;
     // Whether the stored list has every read.
     let mut is_current = true;
     let work = async {
         let span = || tracing::info_span!("warm up", tenant = %identity.tenant, timeline = %identity.timeline, shard = %identity.shard);
-        if !timeline.handles().is_empty() {
+        if prefetch != Prefetch::Never && !timeline.handles().is_empty() {
             is_current = false;
             // The futures are boxed, so that an idle timeline's task stays small.
             let warmed = Box::pin(timeline.warm_up().instrument(span())).await;
@@ -74,6 +106,15 @@ pub(crate) async fn run(timeline: Arc<Timeline>, idle: Duration, stop: Cancellat
     if !is_current || timeline.layers.files().layer_opened().now_or_never().is_some() {
         // An end is not held up by advice.
         let _ = tokio::time::timeout(LAST_WORD, Box::pin(timeline.remember_recent(Vec::new()))).await;
+    }
+}
+
+/// Returns when a timeline is first used. If that takes longer than `idle`, it closes the files that opening it has read.
+async fn first_use(timeline: &Timeline, idle: Duration) {
+    while tokio::time::timeout(idle, timeline.claim().used()).await.is_err() {
+        if timeline.forget_data_keys() {
+            return timeline.claim().used().await;
+        }
     }
 }
 

@@ -247,6 +247,18 @@ impl Writer {
         });
     }
 
+    /// Whether the memtables have nothing but page images, and ingest has not stopped.
+    pub fn is_flushed(&self, flushed: Lsn) -> bool {
+        self.common.read(|state| {
+            let tables = &state.memtables;
+            self.last_record() == flushed
+                && !tables.has_changes
+                && tables.pending.is_empty()
+                && tables.frozen.is_none()
+                && tables.stopped.is_none()
+        })
+    }
+
     pub fn unflushed(&self, flushed: Lsn) -> Unflushed {
         self.common.read(|state| {
             let (tables, last) = (&state.memtables, self.last_record());

@@ -10,6 +10,7 @@
 //! each safekeeper ([`watches`]). It also begins that way, so its first connection is to a safekeeper that has answered.
 
 mod admission;
+pub(crate) mod closed;
 mod debt;
 mod flusher;
 pub mod lag;
@@ -41,7 +42,6 @@ use self::debt::Debt;
 use self::lag::Lag;
 use self::watches::Subscription;
 use crate::clock::sleep_until;
-use crate::metrics::Tally;
 use crate::node::Node;
 use crate::replication_slots;
 use crate::storage::manifest::Cluster;
@@ -426,8 +426,9 @@ impl Follower<'_> {
             if !admission.admit(batch.entries.len(), commit).await {
                 return Err(End::Yield);
             }
-            if let Some(Tally { shard, .. }) = timeline.tally.get() {
-                shard
+            if let Some(tally) = timeline.tally.get() {
+                tally
+                    .shard
                     .wal_bytes_ingested
                     .fetch_add(batch.entries.len() as u64, Relaxed);
             }

@@ -3,6 +3,7 @@
 mod activation;
 mod budgets;
 mod claims;
+mod closing;
 mod deletion;
 mod encryption;
 mod feed;

@@ -10,7 +10,7 @@ use lakebed_pageserver::config::PageserverConfig;
 use lakebed_pageserver::daemon::{Managers, status_json};
 use lakebed_pageserver::manifest::{Cluster, Parent, Place};
 use lakebed_pageserver::metrics::Metrics;
-use lakebed_pageserver::node::{Attachment, Node, TimelineSpec};
+use lakebed_pageserver::node::{Attachment, Node, NodeError, TimelineSpec};
 use lakebed_pageserver::timeline::{Changes, Identity, Timeline};
 use lakebed_types::{Generation, Lsn, PgVersion, TimelineId};
 use object_store::memory::InMemory;
@@ -24,8 +24,8 @@ use crate::timelines::model::faulty::Faulty;
 use crate::timelines::records::Numbers;
 use crate::timelines::takeover::storage;
 
-const START: Lsn = Lsn(0x1000);
-const HOURS: Duration = Duration::from_secs(4 * 3600);
+pub const START: Lsn = Lsn(0x1000);
+pub const HOURS: Duration = Duration::from_secs(4 * 3600);
 const CLUSTER: Cluster = Cluster {
     system_identifier: 7,
     postgres_major: PgVersion::V15,
@@ -33,23 +33,26 @@ const CLUSTER: Cluster = Cluster {
     data_checksums: false,
 };
 
-fn id(number: u8) -> TimelineId {
+pub fn id(number: u8) -> TimelineId {
     TimelineId([number; 16])
 }
 
-struct World {
+pub struct World {
     home: tempfile::TempDir,
-    objects: Arc<InMemory>,
-    timelines: Vec<TimelineSpec>,
+    pub objects: Arc<InMemory>,
+    pub timelines: Vec<TimelineSpec>,
+    /// Its nodes close the timelines that are idle for a second, beyond this many.
+    pub open_idle: Option<usize>,
 }
 
 impl World {
     /// The root is timeline 0, and timeline `n + 1` branches from `parents[n]`.
-    async fn new(parents: &[u8]) -> World {
+    pub async fn new(parents: &[u8]) -> World {
         let mut world = World {
             home: tempfile::tempdir().unwrap(),
             objects: Arc::default(),
             timelines: vec![spec(id(0), None, CLUSTER)],
+            open_idle: None,
         };
         for (number, parent) in (1..).zip(parents) {
             let at = Parent {
@@ -72,28 +75,33 @@ impl World {
         world
     }
 
-    fn store(&self) -> BlobStore {
+    pub fn store(&self) -> BlobStore {
         BlobStore::over(self.objects.clone(), Limits::default())
     }
 
-    fn node(&self, disk: u64, store: BlobStore) -> Arc<Node> {
+    pub fn node(&self, disk: u64, store: BlobStore) -> Arc<Node> {
         let directory = self.home.path().join(disk.to_string());
         std::fs::create_dir_all(&directory).unwrap();
         let config = PageserverConfig {
             rewind_s: 0,
+            idle_s: if self.open_idle.is_some() { 1 } else { 30 },
             ..config(&directory)
         };
         let metrics = Metrics::register(&mut Registry::default());
-        Node::new(
+        let node = Node::new(
             config,
             Managers::default(),
             store,
             metrics,
             CancellationToken::new(),
-        )
+        );
+        if let Some(limit) = self.open_idle {
+            node.close_idle_timelines(limit);
+        }
+        node
     }
 
-    async fn attach(&self, node: &Arc<Node>, generation: u64) {
+    pub async fn attach(&self, node: &Arc<Node>, generation: u64) {
         let attachment = Attachment {
             tenant: TENANT,
             shard: shard(),
@@ -104,14 +112,14 @@ impl World {
         node.attach(attachment).await.unwrap();
     }
 
-    async fn owner(&self, disk: u64, generation: u64) -> Arc<Node> {
+    pub async fn owner(&self, disk: u64, generation: u64) -> Arc<Node> {
         let node = self.node(disk, self.store());
         self.attach(&node, generation).await;
         node
     }
 }
 
-fn requests(node: &Node) -> u64 {
+pub fn requests(node: &Node) -> u64 {
     let (mut registry, mut text) = (Registry::default(), String::new());
     node.root_store().metrics().register(&mut registry);
     prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
@@ -122,15 +130,19 @@ fn requests(node: &Node) -> u64 {
 }
 
 /// Ingests some WAL and a file, without a request that would claim the timeline. Returns the durable LSN.
-async fn write(node: &Node, number: u8, file: &str) -> Option<Lsn> {
-    let timeline = node.timeline(TENANT, shard(), id(number)).ok()?;
+pub async fn write(node: &Node, number: u8, file: &str) -> Option<Lsn> {
+    let lookup = || node.timeline(TENANT, shard(), id(number));
+    if let Err(NodeError::Opening(_)) = lookup() {
+        tokio::time::sleep(Duration::from_millis(500)).await;
+    }
+    let timeline = lookup().ok()?;
     timeline.publish(Changes::default(), Lsn(timeline.last_record().0 + 8));
     timeline.put_file(file.to_owned(), Some(Bytes::from("x"))).ok()?;
     timeline.flush().await.ok()?;
     Some(timeline.disk_consistent())
 }
 
-fn has(timeline: &Timeline, file: &str) -> bool {
+pub fn has(timeline: &Timeline, file: &str) -> bool {
     timeline.catalogue(|catalogue| catalogue.file(file, timeline.last_record()).is_some())
 }
 
@@ -321,12 +333,14 @@ async fn a_busy_timeline_deletes_replaced_layers_and_those_of_failed_commits() {
     }
 }
 
-/// Former owners keep writing, compacting and deleting beside the newest, over a store that fails now and then.
+/// Former owners keep writing, compacting and deleting beside the newest, over a store that fails now and then. With
+/// some seeds, all of them close their idle timelines.
 #[tokio::test(start_paused = true)]
 async fn the_newest_owner_serves_whatever_any_owner_has_acknowledged() {
     let mut by_former_owners = 0;
-    for seed in 1..=6 {
-        let (world, mut numbers) = (World::new(&[0, 1, 0]).await, Numbers(seed));
+    for seed in 1..=10 {
+        let (mut world, mut numbers) = (World::new(&[0, 1, 0]).await, Numbers(seed));
+        world.open_idle = (seed > 5).then_some(0);
         let (mut owners, mut acknowledged) = (Vec::<(u64, Arc<Node>, Faulty)>::new(), Vec::new());
         for generation in 1..=8 {
             let disk = numbers.below(3);

@@ -321,6 +321,31 @@ async fn an_existing_tenant_is_encrypted_in_the_background() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn closed_timelines_are_encrypted_too() {
+    let world = World::new();
+    let node = world.tenant().await.node;
+    node.close_idle_timelines(0);
+    wait_until("both timelines to close", || node.timelines().is_empty());
+    world.encrypt(false);
+    let finished = async {
+        while node.plaintext_remaining(TENANT).await.unwrap() > 0 {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(90), finished)
+        .await
+        .unwrap();
+    node.stop().await;
+    for place in ["first", "bucket"] {
+        assert!(
+            [OLD_PAGE, NEW_PAGE, FILE]
+                .iter()
+                .all(|seed| !has_marker(&world.path(place), *seed))
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_missing_key_pauses_the_tenant_and_is_not_corruption() {
     let world = World::new();
     world.encrypt(true);
