@@ -187,6 +187,8 @@ pub struct Agent {
     sizing: sizing::Host,
     slots: Mutex<BTreeMap<String, Arc<Slot>>>,
     metrics: Metrics,
+    /// Requests an early heartbeat after a start or suspension. The stop within a restart must not, or it would lose its reservation.
+    status_changed: tokio::sync::Notify,
     /// Why the last heartbeat failed.
     trouble: Mutex<Option<String>>,
     /// Random; tells this process from another of the same name.
@@ -234,6 +236,7 @@ impl Agent {
             sizing: sizing::Host::new()?,
             slots: Mutex::default(),
             metrics: Metrics::default(),
+            status_changed: Default::default(),
             trouble: Mutex::new(Some("it has not registered with the controllers yet".to_owned())),
             process: lakebed_control_client::random::number()?,
             stopping: CancellationToken::new(),
@@ -503,6 +506,7 @@ impl Agent {
         state.starts += 1;
         state.paused = None;
         state.succession = restart::Succession::default();
+        self.status_changed.notify_one();
         self.spawn_watcher(slot.clone(), run.clone());
         tokio::spawn(hang::watch(slot.clone(), run.clone(), self.metrics.hangs.clone()));
         Ok(run)

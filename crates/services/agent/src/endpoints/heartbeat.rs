@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use lakebed_proto::reason::Heartbeat;
 use lakebed_proto::v1::{self, EndpointState};
+use tokio::sync::Notify;
 use tonic::Status;
 
 use super::{Agent, FAILURE_PAUSE, Slot};
@@ -15,8 +16,16 @@ use crate::endpoints::run::Run;
 use crate::lock;
 
 const INTERVAL: Duration = Duration::from_secs(1);
+/// The changes within this time share a heartbeat.
+const MIN_INTERVAL: Duration = Duration::from_millis(50);
 const RETRY: Duration = Duration::from_millis(200);
 const SWEEP: Duration = Duration::from_secs(3600);
+
+/// Waits until the next heartbeat is due. Listings and drains go by the last one, so a change brings it forward.
+async fn pause(status_changed: &Notify) {
+    let changed = tokio::time::timeout(INTERVAL, status_changed.notified());
+    let _ = tokio::join!(changed, tokio::time::sleep(MIN_INTERVAL));
+}
 
 impl Agent {
     pub(super) fn reports(&self) -> Heartbeat {
@@ -112,7 +121,10 @@ impl Agent {
                     tracing::warn!(%error, "cannot remove the files of old computes");
                 }
             }
-            tokio::time::sleep(if trouble.is_some() { RETRY } else { INTERVAL }).await;
+            match trouble {
+                Some(_) => tokio::time::sleep(RETRY).await,
+                None => pause(&self.status_changed).await,
+            }
         }
     }
 
@@ -168,5 +180,22 @@ impl Agent {
                 let _ = agent.ensure_running(&name, &slot, None).await;
             }
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn changes_during_a_heartbeat_bring_only_the_next_one_forward() {
+        let status_changed = Notify::new();
+        status_changed.notify_one();
+        status_changed.notify_one();
+        for expected in [MIN_INTERVAL, INTERVAL] {
+            let began = tokio::time::Instant::now();
+            pause(&status_changed).await;
+            assert_eq!(began.elapsed(), expected);
+        }
     }
 }

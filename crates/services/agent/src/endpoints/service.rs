@@ -179,6 +179,9 @@ impl Agent {
                 let mut state = lock(&slot.state);
                 (state.failure, state.snapshot) = (None, None);
                 state.succession = Default::default();
+                if action == EndpointAction::ForceSuspend {
+                    self.status_changed.notify_one();
+                }
             }
         }
         Ok(())

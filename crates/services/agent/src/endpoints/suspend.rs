@@ -195,6 +195,7 @@ impl Agent {
             .ok()
             .map(|roles| ((endpoint.id, endpoint.generation), roles));
         self.metrics.suspensions.inc();
+        self.status_changed.notify_one();
         tracing::info!(endpoint = endpoint.name, "endpoint suspended");
         Ok(())
     }
