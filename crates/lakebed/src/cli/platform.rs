@@ -12,6 +12,7 @@ pub enum PlatformCommand {
     /// Move a branch to an agent's collation libraries and architecture.
     ///
     /// Stops the primary, rebuilds the affected indexes, validates the affected constraints, and starts it again.
+    /// A primary that already runs on that agent and needs no change keeps its sessions.
     #[command(after_help = examples(&[
         "platform adopt acme/main --to-agent new-1 --check",
         "platform adopt acme/main --to-agent new-1",

@@ -308,6 +308,27 @@ mod tests {
     }
 
     #[test]
+    fn a_running_compute_is_spared_only_an_adoption_that_changes_nothing() {
+        let mut running = crate::Platform {
+            components: host("72"),
+            ..Default::default()
+        };
+        assert!(running.has_adopted(&host("72"), &uses(&[ICU])));
+        // Otherwise the first index would be built with the library that is being replaced.
+        assert!(!running.has_adopted(&host("78"), &uses(&[])));
+        let (mut stale, mut gap) = (uses(&[ICU]), uses(&[]));
+        stale.stale.insert(ICU.to_owned(), "1".to_owned());
+        gap.gap = Some(String::new());
+        assert!(!running.has_adopted(&host("72"), &stale));
+        assert!(!running.has_adopted(&host("72"), &gap));
+        running.is_unrecorded = true;
+        assert!(!running.has_adopted(&host("72"), &uses(&[ICU])));
+        running.is_unrecorded = false;
+        running.suspect.insert(ICU.to_owned());
+        assert!(!running.has_adopted(&host("72"), &uses(&[ICU])));
+    }
+
+    #[test]
     fn only_the_locales_in_use_must_match() {
         let with = |locales: &str| {
             let locales = locales.split(' ').map(|word| word.split_once('=').unwrap());

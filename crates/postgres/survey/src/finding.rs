@@ -26,6 +26,9 @@ pub struct Platform {
     pub components: Components,
     /// See [`Record::suspect`].
     pub suspect: BTreeSet<String>,
+    /// The compute runs although the branch has no record, and its catalogs gave none.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unrecorded: bool,
 }
 
 impl Platform {
@@ -37,6 +40,7 @@ impl Platform {
             major: host.major,
             components,
             suspect,
+            is_unrecorded: false,
         }
     }
 
@@ -45,6 +49,16 @@ impl Platform {
         let mut record = Record::default();
         (record.components, record.suspect) = (self.components.clone(), self.suspect.clone());
         record
+    }
+
+    /// Whether an adoption of `host` would change nothing for a compute that runs on this platform.
+    pub fn has_adopted(&self, host: &Components, uses: &Uses) -> bool {
+        let record = self.record();
+        let transition = Transition::new(Some(&record), host);
+        !self.is_unrecorded
+            && uses.gap.is_none()
+            && transition.is_harmless()
+            && transition.to_rebuild(uses).is_empty()
     }
 
     /// A warning about suspect indexes.
@@ -126,6 +140,7 @@ impl Finding {
                 major,
                 components: transition.needs(uses),
                 suspect: &transition.suspect() | &uses.foreign,
+                is_unrecorded: false,
             },
             differences,
             objects: affected.iter().take(MAX_OBJECTS).map(object).collect(),

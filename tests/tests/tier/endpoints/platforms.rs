@@ -157,6 +157,10 @@ fn a_branch_changes_its_collation_library_only_on_request() {
     );
     assert_eq!(listed["objects"][0]["name"], "public.names_pkey", "{listed}");
     assert_eq!(listed["objects"][1]["kind"], "constraint");
+    // So does an adoption that changes nothing.
+    let backend = value(&mut session, "select pg_backend_pid()");
+    assert_eq!(adopt(&cluster, "acme-main", &[])["object_count"], 0);
+    assert_eq!(value(&mut session, "select pg_backend_pid()"), backend);
     assert_eq!(value(&mut session, DUPLICATES), "0");
     drop(session);
 

@@ -86,8 +86,8 @@ impl Check<'_> {
             }
         };
         let closed = server.close().await;
-        let record = settled?;
-        closed.map(|_| Platform::running(host, record.suspect))
+        let platform = settled?;
+        closed.map(|_| platform)
     }
 
     async fn settle(
@@ -95,7 +95,7 @@ impl Check<'_> {
         server: &mut SingleUser<'_>,
         transition: Transition<'_>,
         notices: &mut Vec<String>,
-    ) -> anyhow::Result<Record> {
+    ) -> anyhow::Result<Platform> {
         let (instance, host) = (self.instance, self.instance.host());
         tracing::info!("reading the catalogs, to compare the branch's platform with this host's");
         let mut uses = Uses::read(server).await;
@@ -132,7 +132,9 @@ impl Check<'_> {
                     uses.gap
                         .map(|gap| format!("the branch's collation versions are not recorded yet: {gap}")),
                 );
-                return Ok(Record::of(host));
+                let mut platform = Platform::running(host, Default::default());
+                platform.is_unrecorded = true;
+                return Ok(platform);
             }
             Decision::Note(record) => {
                 publish(instance, &finding);
@@ -140,7 +142,7 @@ impl Check<'_> {
                     Survey::publish(instance, &record, finding, notices.clone());
                 }
                 self.note(&record).await;
-                return Ok(record);
+                return Ok(Platform::running(host, record.suspect));
             }
             Decision::Change { during, after } => (during, after),
         };
@@ -172,7 +174,7 @@ impl Check<'_> {
         self.store(server, &after).await?;
         finding.needs.suspect.clone_from(&after.suspect);
         publish(instance, &finding);
-        Ok(after)
+        Ok(Platform::running(host, after.suspect))
     }
 
     fn catalogue(&self) -> CatalogueClient {

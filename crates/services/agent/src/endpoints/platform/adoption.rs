@@ -110,7 +110,27 @@ async fn restart(
     }
 }
 
+/// The result of an adoption for which the running compute need not stop.
+async fn without_restart(
+    agent: &Agent,
+    slot: &Slot,
+    step: &v1::PlatformStep,
+) -> Option<v1::PlatformAdoption> {
+    let run = slot
+        .run()
+        .filter(|run| run.endpoint().timeline == step.timeline)?;
+    let survey = survey::if_adopted(&agent.computes.common, &run);
+    let finding = run.over.run_until_cancelled(survey).await??;
+    lock(&slot.state).platform.learn(&run.endpoint(), &finding);
+    Some(describe(agent, slot, finding))
+}
+
 async fn adopt(agent: Arc<Agent>, slot: Arc<Slot>, step: v1::PlatformStep, mode: Mode) {
+    // Without `slot.changing`, so that the survey delays no connection.
+    if let Some(adoption) = without_restart(&agent, &slot, &step).await {
+        lock(&slot.state).platform.adoption = Some(adoption);
+        return;
+    }
     let _changing = slot.changing.lock().await;
     lock(&slot.state).platform.finding = None;
     let result = restart(&agent, &slot, &step, mode).await;

@@ -89,6 +89,21 @@ pub(super) async fn check(
     Ok(finding)
 }
 
+/// The finding of an adoption, if that would change nothing. `None` also if the compute cannot be examined.
+pub(super) async fn if_adopted(common: &Common, run: &Run) -> Option<Finding> {
+    let platform = platform_of(run).await.ok()?;
+    let host = successor(common, run, platform.major).await.ok()?;
+    let (record, role) = (platform.record(), run.options().admin_role);
+    let mut server = Connections::new(|database| run.monitor.open(&role, database));
+    let uses = tokio::time::timeout(TIMEOUT, Box::pin(Uses::read(&mut server)))
+        .await
+        .ok()?;
+    let transition = Transition::new(Some(&record), &host);
+    platform
+        .has_adopted(&host, &uses)
+        .then(|| Finding::new(platform.major, transition, &uses, &[]))
+}
+
 /// Keeps a compute running if a library was replaced under it, so that its successor would refuse to start.
 pub(in crate::endpoints) async fn check_successor(common: &Common, run: &Run) -> anyhow::Result<()> {
     let Ok(platform) = platform_of(run).await else {
