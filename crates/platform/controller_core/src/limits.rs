@@ -36,6 +36,8 @@ pub enum Occasion {
     WaitingStart,
     /// Computes had no limit until now, so a start that needed no permit may be under way.
     NewLimit,
+    /// A user asks for the tenant's usage, and a compute may just have stopped.
+    Listing,
 }
 
 /// A change of a permit that heartbeats suggest. They may be stale, so the endpoint's agent is asked first.

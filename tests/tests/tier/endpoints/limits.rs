@@ -299,6 +299,16 @@ fn counts_hold_under_concurrent_requests_and_block_no_repair() {
     });
     let lsn = cluster.sql(endpoint, "select pg_current_wal_flush_lsn()");
     cluster.run(&["restore", &endpoint.replace('-', "/"), "--at", &lsn]);
+    // The previous state ran only while its passwords were read. The agent may be slow to confirm that.
+    let counts_no_backup = || {
+        let limits = api.get("/v1/tenants/acme/limits");
+        limits["running"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .all(|it| it == endpoint)
+    };
+    assert!((0..3).any(|_| counts_no_backup()));
     assert_eq!(cluster.sql(endpoint, "select 1"), "1");
     // No limit keeps a protected branch from waking, or the past from being read.
     cluster.run(&["branch", "protect", "acme/main"]);

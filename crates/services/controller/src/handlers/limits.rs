@@ -39,6 +39,9 @@ pub async fn list_limits(
         "" => None,
         name => Some(wire::tenant(&controller.raft.applied(), name)?.0),
     };
+    if let Some(tenant) = only {
+        settle(controller, tenant, Occasion::Listing).await;
+    }
     decide(controller, |core, state, tables| {
         let tenants = only.map_or_else(|| limits::limited(core, state, tables), |id| [id].into());
         let visible = tenants.into_iter().filter(|id| reader.sees(Some(*id)));
@@ -118,11 +121,12 @@ pub async fn set_limits(
         log.commit_table(TableChange::Limits(tenant, LimitChange::Size(size)))
             .await?;
     }
-    let was_unlimited = controller.raft.tables().limits().of(tenant).computes == 0;
+    let occasion = match controller.raft.tables().limits().of(tenant).computes {
+        0 => Occasion::NewLimit,
+        _ => Occasion::Listing,
+    };
     log.commit_table(TableChange::Limits(tenant, change)).await?;
-    if was_unlimited {
-        settle(controller, tenant, Occasion::NewLimit).await;
-    }
+    settle(controller, tenant, occasion).await;
     Ok(decide(controller, |core, state, tables| {
         describe(core, state, tables, tenant)
     }))
