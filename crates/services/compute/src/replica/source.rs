@@ -19,6 +19,10 @@ use super::progress::Progress;
 
 /// Interval between two polls of the commit LSN.
 const POLL: Duration = Duration::from_millis(250);
+/// The same on an idle branch. It must stay well below the time after which a replica's lag counts as unknown.
+const IDLE_POLL: Duration = Duration::from_secs(1);
+/// A branch is idle when its commit LSN has not changed for this long.
+const IDLE_AFTER: Duration = Duration::from_secs(2);
 /// How long the source may take to send a commit that another safekeeper has reported. A spare lags by up to 16 ms.
 const OVERTAKEN: Duration = Duration::from_millis(4);
 /// The same for a new stream, which must first be opened. It doubles, up to [`MAX_PATIENCE`], while no stream delivers.
@@ -61,11 +65,23 @@ enum Left {
     Failed(Status),
 }
 
+/// Calls `poll` for ever. It returns the commit LSN, or `None` without a quorum.
+async fn keep_polling<F: Future<Output = Option<Lsn>>>(poll: impl Fn() -> F) -> Infallible {
+    let (mut known, mut changed) = (None, Instant::now());
+    loop {
+        let is_idle = known.is_some() && changed.elapsed() >= IDLE_AFTER;
+        tokio::time::sleep(if is_idle { IDLE_POLL } else { POLL }).await;
+        let commit = poll().await;
+        if commit != known {
+            (known, changed) = (commit, Instant::now());
+        }
+    }
+}
+
 impl Source {
     /// Polls the commit LSN for ever.
     pub(crate) async fn poll(&self) -> Infallible {
-        loop {
-            tokio::time::sleep(POLL).await;
+        keep_polling(|| async {
             let commits = self.members.commits().await;
             self.progress.send_modify(|progress| {
                 let now = Instant::now().into_std();
@@ -74,8 +90,11 @@ impl Source {
                     progress.note_quorum(now);
                 }
             });
+            let commit = commits.is_quorum.then(|| commits.highest());
             self.commits.send_replace(commits);
-        }
+            commit
+        })
+        .await
     }
 
     /// Sends records until the replica cannot follow any further.
@@ -208,5 +227,30 @@ impl Source {
             // Cannot fail while `self` has the sender.
             let _ = commits.changed().await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_an_idle_branch_with_a_quorum_is_polled_slowly() {
+        // The polls in the last 10 of 20 seconds, given the commit LSN at each second.
+        let polls = async |commit_at: fn(u64) -> Option<Lsn>| {
+            let (began, count) = (Instant::now(), Cell::new(0));
+            let polling = keep_polling(|| async {
+                let second = began.elapsed().as_secs();
+                count.set(count.get() + u32::from((10..20).contains(&second)));
+                commit_at(second)
+            });
+            let Err(_) = tokio::time::timeout(Duration::from_secs(20), polling).await;
+            count.get()
+        };
+        assert_eq!(polls(|_| Some(Lsn(1))).await, 10);
+        assert_eq!(polls(|second| Some(Lsn(second.max(8)))).await, 40);
+        assert_eq!(polls(|second| (second < 8).then_some(Lsn(1))).await, 40);
     }
 }

@@ -31,8 +31,10 @@ use crate::platform::replica::Guard;
 const MAX_WAL_BYTES: usize = 1 << 20;
 /// Limit on the time from a connection to the start of streaming.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Interval between requests for the replay LSN while no WAL is sent. They also keep the connection alive.
+/// Interval between requests for the replay LSN while no WAL is sent.
 const KEEPALIVE: Duration = Duration::from_millis(250);
+/// The same once everything is replayed. The replies keep the standby feedback alive, which can expire after 3 s.
+const IDLE_KEEPALIVE: Duration = Duration::from_secs(1);
 /// Microseconds from 1970 to 2000.
 const POSTGRES_EPOCH_MICROS: u128 = 946_684_800_000_000;
 const TEXT_OID: u32 = 25;
@@ -165,6 +167,8 @@ impl WalSender {
         let mut progress = self.source.progress.subscribe();
         let mut position = progress.borrow().replayed();
         loop {
+            let is_replayed = progress.borrow().replayed() >= position;
+            let keepalive = if is_replayed { IDLE_KEEPALIVE } else { KEEPALIVE };
             let next = async {
                 let unreplayed = |replayed: Lsn| position.0.saturating_sub(replayed.0);
                 // Cannot fail while `self` has the sender.
@@ -176,7 +180,7 @@ impl WalSender {
                 records.recv().await
             };
             let mut out = Vec::new();
-            let Ok(Some((begin, wal))) = tokio::time::timeout(KEEPALIVE, next).await else {
+            let Ok(Some((begin, wal))) = tokio::time::timeout(keepalive, next).await else {
                 put_message(&mut out, b'd', &[b"k", &position.0.to_be_bytes(), &now(), &[1]]);
                 writer.write_all(&out).await?;
                 continue;
