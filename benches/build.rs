@@ -1,23 +1,9 @@
-//! Records the build profile for benchmark results. Cargo itself tells only whether it is like `dev` or like `release`.
+//! Records the build profile for benchmark results.
 
-use std::path::Path;
+#[path = "../crates/lakebed/build_profile.rs"]
+mod build_profile;
 
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");
-    // target/PROFILE/build/lakebed-bench-HASH/out
-    let out = std::env::var_os("OUT_DIR").unwrap_or_default();
-    let directory = Path::new(&out).ancestors().nth(3).and_then(Path::file_name);
-    let profile = match directory.and_then(|name| name.to_str()) {
-        Some("debug") => "dev",
-        Some(name) => name,
-        None => "unknown",
-    };
-    // `deploy/build`: the same profile, and yet another program.
-    let flags = std::env::var("CARGO_ENCODED_RUSTFLAGS").unwrap_or_default();
-    let how = match () {
-        () if flags.contains("profile-use") => ", guided by a profile",
-        () if flags.contains("profile-generate") => ", instrumented",
-        () => "",
-    };
-    println!("cargo:rustc-env=LAKEBED_PROFILE={profile}{how}");
+    build_profile::record();
 }

@@ -1,5 +1,6 @@
-//! Builds the shim, which the program carries inside it, and records the commit for `--version`.
+//! Builds the shim, which the program carries inside it, and records the commit and the profile for `--version`.
 
+mod build_profile;
 mod build_version;
 
 use std::env;
@@ -10,6 +11,7 @@ fn main() {
     println!("cargo:rerun-if-changed=build.rs");
     println!("cargo:rustc-env=LAKEBED_SHIM={}", build_shim().display());
     build_version::record("../..");
+    build_profile::record();
     // Tests start the program many thousands of times, and relocating an unoptimised build takes a third of each start.
     let is = |name, value| env::var(name).is_ok_and(|found| found == value);
     if is("PROFILE", "debug") && is("TARGET", "x86_64-unknown-linux-gnu") {

@@ -120,7 +120,10 @@ async fn command(cli: Cli, managers: Managers) -> anyhow::Result<()> {
         Command::Version => {
             let version = env!("LAKEBED_VERSION");
             match cli.json {
-                true => println!("{}", serde_json::json!({ "version": version })),
+                true => println!(
+                    "{}",
+                    serde_json::json!({ "version": version, "profile": env!("LAKEBED_PROFILE") })
+                ),
                 false => println!("lakebed {version}"),
             }
             Ok(())

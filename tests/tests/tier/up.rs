@@ -292,6 +292,10 @@ fn the_help_of_run_is_complete() {
         let told = told.contains(&option) || option == "--version";
         assert!(told, "`./run --help` does not tell about {option}");
     }
+
+    // The profile comes last, because scripts select the version and the commit by position.
+    let version = lakebed(&["version"]);
+    assert!(lakebed(&["--version"]).starts_with(&format!("{} [", version.trim())));
 }
 
 /// A compute with its TOML file, as under systemd.

@@ -65,9 +65,12 @@ pub use self::verify_wal::*;
 pub use self::wal_client::*;
 use crate::draw::DrawArgs;
 
+/// Nodes and `lakebed version` omit the profile, because their versions are compared.
+const VERSION_AND_PROFILE: &str = concat!(env!("LAKEBED_VERSION"), " [", env!("LAKEBED_PROFILE"), "]");
+
 /// Storage for unmodified Postgres, with replicated WAL, copy-on-write branches and point-in-time restore.
 #[derive(Debug, Parser)]
-#[command(name = "lakebed", version = env!("LAKEBED_VERSION"), propagate_version = true)]
+#[command(name = "lakebed", version = VERSION_AND_PROFILE, propagate_version = true)]
 pub struct Cli {
     /// Format of results. `json` has the shapes of the HTTP API, with lists as arrays and errors as problem documents.
     #[arg(long, short, global = true, display_order = 900, value_name = "FORMAT")]

@@ -31,11 +31,12 @@ use tokio_util::sync::CancellationToken;
 use worker::Worker;
 
 const VERSION: &str = env!("LAKEBED_VERSION");
+const VERSION_AND_PROFILE: &str = concat!(env!("LAKEBED_VERSION"), " [", env!("LAKEBED_PROFILE"), "]");
 const MIN_JOB_MEMORY_BYTES: u64 = 16 << 20;
 
 /// Runs Lakebed's exports, synced tables and masked copies. `lakebed lake serve` starts this program.
 #[derive(Debug, Parser)]
-#[command(name = "lakebed-lake", version = VERSION)]
+#[command(name = "lakebed-lake", version = VERSION_AND_PROFILE)]
 struct Args {
     /// TOML configuration file; see docs/reference/configuration.md.
     #[arg(long, value_name = "FILE")]
