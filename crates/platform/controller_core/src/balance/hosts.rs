@@ -241,7 +241,6 @@ impl Move {
 /// Records a round. `reports` has the agents that responded.
 pub fn record(core: &mut Leader, mut reports: BTreeMap<Name, v1::HostLoad>) {
     let agents = &mut core.agents;
-    sizes::record(agents, &reports);
     let mut known = std::mem::take(&mut agents.loads.hosts);
     for (name, _) in agents
         .peers

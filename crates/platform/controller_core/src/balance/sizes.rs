@@ -31,6 +31,7 @@ const SETTLING_ROUNDS: usize = 3;
 const QUEUED: &str = "other moves come first";
 
 struct Report {
+    endpoint_id: u64,
     agent: Name,
     at: Duration,
     size: v1::ComputeSize,
@@ -50,6 +51,14 @@ pub(crate) struct Sizes {
     capacities: BTreeMap<Name, Resources>,
 }
 
+impl Sizes {
+    /// Ignores the report of a deleted endpoint that had the same name.
+    fn of(&self, found: Located<'_>) -> Option<&Report> {
+        let report = self.reports.get(found.name.as_str());
+        report.filter(|it| it.endpoint_id == found.endpoint.id)
+    }
+}
+
 fn granted(size: &v1::ComputeSize) -> Resources {
     Resources::new(size.cpu_millis, size.memory_bytes)
 }
@@ -58,7 +67,12 @@ fn wanted(size: &v1::ComputeSize) -> Resources {
     Resources::new(size.wanted_cpu_millis, size.wanted_memory_bytes)
 }
 
-pub(super) fn record(agents: &mut Agents, reports: &BTreeMap<Name, v1::HostLoad>) {
+/// Records the sizes of a round. `reports` has the agents that responded.
+pub fn record(
+    Leader { agents, index, .. }: &mut Leader,
+    state: &State,
+    reports: &BTreeMap<Name, v1::HostLoad>,
+) {
     let (sizes, peers, now) = (&mut agents.sizes, &agents.peers, agents.peers.now());
     if now - sizes.swept >= SWEEP {
         sizes.reports.retain(|_, report| now - report.at < MEMORY);
@@ -70,7 +84,11 @@ pub(super) fn record(agents: &mut Agents, reports: &BTreeMap<Name, v1::HostLoad>
         let capacity = Resources::new(load.sizing_cpu_millis, load.sizing_memory_bytes);
         sizes.capacities.insert(agent.clone(), capacity);
         for (endpoint, size) in &load.sizes {
+            let Ok(found) = index.find(state, endpoint) else {
+                continue;
+            };
             let report = Report {
+                endpoint_id: found.endpoint.id,
                 agent: agent.clone(),
                 at: now,
                 size: *size,
@@ -150,7 +168,7 @@ pub fn check_top(core: &Leader, top: Resources) -> Result<(), Status> {
 /// Buffers cannot be reclaimed, so they take only memory that nobody else has reserved.
 pub fn buffers_for(core: &Leader, found: Located<'_>) -> u64 {
     let (agents, name) = (&core.agents, found.name.as_str());
-    let known = agents.sizes.reports.get(name).zip(found.endpoint.agent.as_ref());
+    let known = agents.sizes.of(found).zip(found.endpoint.agent.as_ref());
     known.map_or(0, |(report, agent)| {
         let room = agents.headroom(agent, name).memory_bytes;
         report.size.buffers_for_bytes.min(room)
@@ -183,7 +201,8 @@ pub fn status(core: &Leader, found: Located<'_>) -> (Option<v1::ComputeSize>, Op
         );
         return (None, Some(notice));
     }
-    let report = agents.fresh_size(name).filter(|it| it.agent == *agent);
+    let report = agents.sizes.of(found).and(agents.fresh_size(name));
+    let report = report.filter(|it| it.agent == *agent);
     (
         report.map(|it| it.size),
         report.and_then(notice).map(|text| format!("it {text}")),

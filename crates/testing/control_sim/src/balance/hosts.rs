@@ -173,6 +173,7 @@ impl World {
                 reports.insert(agent(host), load);
             }
         }
+        lakebed_controller_core::balance::sizes::record(&mut self.core, &self.log.state, &reports);
         hosts::record(&mut self.core, reports);
         let orders = hosts::plan(
             &mut self.core,

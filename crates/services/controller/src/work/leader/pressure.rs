@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::stream::FuturesUnordered;
 use futures::{StreamExt, stream};
 use lakebed_controller_core::balance::hosts::{self, Move};
-use lakebed_controller_core::balance::interval;
+use lakebed_controller_core::balance::{interval, sizes};
 use lakebed_proto::v1;
 use lakebed_proto::v1::host_loads_client::HostLoadsClient;
 
@@ -53,7 +53,9 @@ async fn next_round(controller: &Controller) -> Vec<Move> {
     let reports: Vec<_> = calls.buffer_unordered(CONCURRENT_CALLS).collect().await;
     let state = controller.raft.state();
     let (tables, mut core) = (controller.raft.tables(), controller.core());
-    hosts::record(&mut core, reports.into_iter().flatten().collect());
+    let reports = reports.into_iter().flatten().collect();
+    sizes::record(&mut core, &state, &reports);
+    hosts::record(&mut core, reports);
     match controller.config.auto_repair {
         true => hosts::plan(&mut core, &state, &tables, unix_micros()),
         false => Vec::new(),

@@ -157,6 +157,15 @@ fn a_start_gets_its_last_buffers_only_if_its_agent_has_room_for_them() {
     world.set_demand(|_| [0.0, 0.28125]);
     world.run(10);
     assert_eq!(buffers(&world), 8);
+
+    let found = world.log.state.find_endpoint("t0-main").unwrap();
+    let mut namesake = found.endpoint.clone();
+    namesake.id += 1;
+    let namesake = lakebed_placement::endpoint::Located {
+        endpoint: &namesake,
+        ..found
+    };
+    assert_eq!(sizes::buffers_for(&world.core, namesake), 0);
 }
 
 #[test]
