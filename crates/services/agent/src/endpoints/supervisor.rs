@@ -33,6 +33,19 @@ pub(super) enum Origin {
     Resume,
 }
 
+impl Origin {
+    /// Whether a compute must not start without its endpoint, after a claim has failed with `status`.
+    fn needs_endpoint(self, status: &Status) -> bool {
+        match status.code() {
+            _ if self == Origin::Resume => true,
+            Code::DataLoss | Code::ResourceExhausted => true,
+            // The agent has no room for the endpoint's minimum. `up` still starts, because lowering that needs a running tier.
+            Code::FailedPrecondition if self == Origin::Command => true,
+            _ => Reason::of(status) == Reason::BranchNotReady,
+        }
+    }
+}
+
 impl Agent {
     /// Announces [`start_by_hand`](Agent::start_by_hand) with this port, so that a compute that is woken before it uses the port too.
     pub fn expect_by_hand(&self, target: Target, port: u16) {
@@ -66,7 +79,7 @@ impl Agent {
                 }
             };
             // The compute itself waits for controllers, and reports a branch that does not exist.
-            let Some(endpoint) = agent.primary_of(&target, origin == Origin::Resume).await? else {
+            let Some(endpoint) = agent.primary_of(&target, origin).await? else {
                 let process = agent.computes.start(&target, None, Some(wanted)).await?;
                 remember_port(&process.key, None);
                 super::feeds::logical::detach(&agent, target.tenant(), &process).await?;
@@ -100,13 +113,10 @@ impl Agent {
     }
 
     /// Waits for a branch that is not ready, because a compute without its endpoint would miss its settings and passwords.
-    async fn primary_of(
-        &self,
-        target: &Target,
-        mut needs_endpoint: bool,
-    ) -> Result<Option<v1::EndpointInfo>, Status> {
+    async fn primary_of(&self, target: &Target, origin: Origin) -> Result<Option<v1::EndpointInfo>, Status> {
         let deadline = Instant::now() + READY_TIMEOUT;
         let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(250));
+        let mut needs_endpoint = false;
         loop {
             let status = match self.claim_primary(target).await {
                 // The tenant may have been named by its ID.
@@ -118,8 +128,7 @@ impl Agent {
                 Ok(endpoint) => return Ok(Some(endpoint)),
                 Err(status) => status,
             };
-            needs_endpoint |= matches!(status.code(), Code::DataLoss | Code::ResourceExhausted)
-                || Reason::of(&status) == Reason::BranchNotReady;
+            needs_endpoint |= origin.needs_endpoint(&status);
             if !needs_endpoint {
                 return Ok(None);
             }
@@ -208,5 +217,19 @@ impl Supervisor for Service {
         Ok(Response::new(v1::ListComputesResponse {
             computes: self.0.computes.list(),
         }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_command_starts_without_controllers_but_not_against_their_refusal() {
+        let (no_room, no_leader) = (Status::failed_precondition(""), Status::unavailable(""));
+        assert!(Origin::Command.needs_endpoint(&no_room));
+        assert!(!Origin::Command.needs_endpoint(&no_leader));
+        assert!(!Origin::Up.needs_endpoint(&no_room));
+        assert!(Origin::Resume.needs_endpoint(&no_leader));
     }
 }
