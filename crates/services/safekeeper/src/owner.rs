@@ -20,6 +20,8 @@ mod publisher;
 mod replies;
 mod thread;
 
+use std::sync::Arc;
+
 use lakebed_quorum::message::Request;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -71,7 +73,7 @@ impl std::fmt::Debug for Parked {
 }
 
 impl Parked {
-    pub(crate) fn new(loaded: Loaded, publisher: Publisher, metrics: Metrics) -> Box<Parked> {
+    pub(crate) fn new(loaded: Loaded, publisher: Publisher, metrics: Arc<Metrics>) -> Box<Parked> {
         let driver = AcceptorDriver::new(loaded.acceptor, loaded.intake, loaded.files, publisher, metrics);
         Box::new(Parked(driver, DiskWorker::new(loaded.disk)))
     }

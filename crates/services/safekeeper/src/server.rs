@@ -85,7 +85,7 @@ pub struct Safekeeper {
     activities: Arc<Activities>,
     /// Held while a timeline is made or removed.
     changing: Mutex<()>,
-    metrics: Metrics,
+    pub(crate) metrics: Arc<Metrics>,
     /// Its way to object storage, if it has one.
     backup: Option<Arc<Backup>>,
     /// Where the other safekeepers are.
@@ -116,7 +116,7 @@ impl Safekeeper {
         // Boxed here, so that it is compiled with this crate's optimisation level and not with the caller's.
         Box::pin(async move {
             let data_dir = Arc::new(DataDir::adopt(&config.data_dir, config.node_id)?);
-            let metrics = Metrics::default();
+            let metrics = Arc::<Metrics>::default();
             let backup = config.backup.clone().map(Backup::open).transpose()?.map(Arc::new);
             let activities = Activities::with_keyring(backup.is_some(), keyring);
             let mut timelines = Table::default();

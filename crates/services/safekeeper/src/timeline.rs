@@ -12,6 +12,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError};
 
 use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::MaybeDone;
 use lakebed_proto::v1;
 use lakebed_quorum::acceptor::{Acceptor, Durable};
 use lakebed_types::Epoch;
@@ -296,7 +298,8 @@ pub struct Timeline {
     parked: Option<(WalFiles, Arc<RecentWal>)>,
     view: Arc<watch::Sender<View>>,
     end: CancellationToken,
-    owner: Mutex<Option<JoinHandle<Option<Box<Parked>>>>>,
+    /// The task is freed once it has been seen to end.
+    owner: Mutex<OwnerTask>,
     backup: std::sync::Mutex<BackupStatus>,
     scrub: std::sync::Mutex<ScrubStatus>,
     /// Open streams of proposers.
@@ -310,17 +313,33 @@ pub struct Timeline {
     pub(crate) plaintext: AtomicU64,
 }
 
+type OwnerTask = MaybeDone<JoinHandle<Option<Box<Parked>>>>;
+
+/// Waits for the task, and returns its owner unless that has stopped.
+async fn join(task: OwnerTask) -> Option<Box<Parked>> {
+    match task {
+        MaybeDone::Future(task) => task.await.ok()?,
+        MaybeDone::Done(ended) => ended.ok()?,
+        MaybeDone::Gone => None,
+    }
+}
+
 impl Timeline {
     /// Opens the timeline in this directory and starts its owner.
     pub async fn open(name: Name, directory: PathBuf, metrics: &Metrics) -> Arc<Timeline> {
-        Self::open_with(Activities::new(false).of(name), directory, metrics).await
+        Self::open_with(
+            Activities::new(false).of(name),
+            directory,
+            &Arc::new(metrics.clone()),
+        )
+        .await
     }
 
     /// As [`Timeline::open`], as one of a safekeeper's timelines.
     pub(crate) async fn open_with(
         activity: Arc<Activity>,
         directory: PathBuf,
-        metrics: &Metrics,
+        metrics: &Arc<Metrics>,
     ) -> Arc<Timeline> {
         let (name, path) = (activity.name, directory.clone());
         let keys = activity.keys.clone();
@@ -359,7 +378,7 @@ impl Timeline {
             parked: None,
             view,
             end: CancellationToken::new(),
-            owner: Mutex::default(),
+            owner: Mutex::new(MaybeDone::Gone),
             backup: std::sync::Mutex::default(),
             scrub: std::sync::Mutex::default(),
             proposers: Gauge::default(),
@@ -374,7 +393,7 @@ impl Timeline {
     }
 
     /// Starts the owner of a timeline that was read.
-    pub(crate) fn start(activity: Arc<Activity>, loaded: Loaded, metrics: &Metrics) -> Arc<Timeline> {
+    pub(crate) fn start(activity: Arc<Activity>, loaded: Loaded, metrics: &Arc<Metrics>) -> Arc<Timeline> {
         let ((tenant, id), term) = (activity.name, loaded.acceptor.state().term);
         tracing::info!(%tenant, timeline = %id, %term, flush = %loaded.acceptor.ends().0, "timeline started");
         metrics.timelines_running.inc();
@@ -400,17 +419,15 @@ impl Timeline {
     }
 
     pub(crate) fn has_task(&mut self) -> bool {
-        self.owner
-            .get_mut()
-            .as_ref()
-            .is_some_and(|task| !task.is_finished())
+        let owner = self.owner.get_mut();
+        matches!(owner, MaybeDone::Future(_)) && owner.now_or_never().is_none()
     }
 
     /// Undoes [`Timeline::park`]. The new task waits for the former one, so the timeline never has two owners.
     pub(crate) fn unpark(&mut self, metrics: &Metrics) {
         if let Some(shared) = self.parked.take() {
-            let former = self.owner.get_mut().take();
-            self.run(async { former?.await.ok()? }, shared, metrics);
+            let former = std::mem::replace(self.owner.get_mut(), MaybeDone::Gone);
+            self.run(join(former), shared, metrics);
         }
     }
 
@@ -439,7 +456,7 @@ impl Timeline {
         let span = tracing::info_span!(parent: None, "timeline", %tenant, timeline = %id);
         let task = async move { Owner::new(*owner.await?, inbox).run(end).await };
         // Boxed, because a task keeps the memory of its future for as long as it has a handle.
-        *self.owner.get_mut() = Some(tokio::spawn(Box::pin(task.instrument(span))));
+        *self.owner.get_mut() = MaybeDone::Future(tokio::spawn(Box::pin(task.instrument(span))));
         self.working = Some(Working {
             mail,
             questions,
@@ -507,9 +524,8 @@ impl Timeline {
 
     /// Waits for an owner that has stopped or was told to.
     pub(crate) async fn join_owner(&self) {
-        if let Some(owner) = self.owner.lock().await.take() {
-            let _ = owner.await;
-        }
+        let mut owner = self.owner.lock().await;
+        join(std::mem::replace(&mut owner, MaybeDone::Gone)).await;
     }
 
     /// Ends its owner, and with it every stream; its files are no longer in use when this returns.

@@ -77,7 +77,8 @@ pub struct Progress {
 /// The progress of every shard that ever asked for a feed or a watch, since this process started.
 #[derive(Debug, Default)]
 pub struct Shards {
-    told: Mutex<BTreeMap<(u8, u8), Progress>>,
+    /// Sorted. A map would take room for eleven shards in every timeline.
+    told: Mutex<Vec<((u8, u8), Progress)>>,
     /// Feeds that are open, of each shard.
     open: Mutex<BTreeMap<(u8, u8), usize>>,
 }
@@ -94,6 +95,10 @@ impl Drop for OpenFeed {
         let mut open = self.shards.open.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(feeds) = open.get_mut(&self.shard) {
             *feeds = feeds.saturating_sub(1);
+        }
+        // A map without entries would keep its node.
+        if open.values().all(|feeds| *feeds == 0) {
+            *open = BTreeMap::new();
         }
     }
 }
@@ -117,13 +122,19 @@ impl Shards {
     /// Takes note of a shard's owner. False when a newer owner was here.
     pub fn claim(&self, shard: ShardIdentity, generation: Generation, from: Lsn) -> bool {
         let mut map = self.told.lock().unwrap_or_else(PoisonError::into_inner);
-        let entry = map.entry(shard_key(shard)).or_insert(Progress {
-            generation,
-            last_record: from,
-            disk_consistent: Lsn::INVALID,
-            remote_consistent: Lsn::INVALID,
-            slots: Lsn::INVALID,
+        let at = position(&map, shard).unwrap_or_else(|at| {
+            let first = Progress {
+                generation,
+                last_record: from,
+                disk_consistent: Lsn::INVALID,
+                remote_consistent: Lsn::INVALID,
+                slots: Lsn::INVALID,
+            };
+            map.reserve_exact(1);
+            map.insert(at, (shard_key(shard), first));
+            at
         });
+        let entry = &mut map[at].1;
         if generation < entry.generation {
             return false;
         }
@@ -131,40 +142,41 @@ impl Shards {
         true
     }
 
+    /// Changes a shard's progress, unless it has another owner.
+    fn if_owner(
+        &self,
+        shard: ShardIdentity,
+        generation: Generation,
+        change: impl FnOnce(&mut Progress),
+    ) -> bool {
+        let mut map = self.told.lock().unwrap_or_else(PoisonError::into_inner);
+        let entry = position(&map, shard).ok().map(|at| &mut map[at].1);
+        entry
+            .filter(|entry| entry.generation == generation)
+            .map(change)
+            .is_some()
+    }
+
     /// Records where an owner's feed starts. It may have been fed elsewhere since its last report here, and must not count as lagging.
     pub(crate) fn advance(&self, shard: ShardIdentity, generation: Generation, from: Lsn) {
-        let mut map = self.told.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(entry) = map
-            .get_mut(&shard_key(shard))
-            .filter(|entry| entry.generation == generation)
-        {
-            entry.last_record = entry.last_record.max(from);
-        }
+        self.if_owner(shard, generation, |entry| {
+            entry.last_record = entry.last_record.max(from)
+        });
     }
 
     /// Takes progress from its owner. False when a newer owner was here.
     pub fn report(&self, shard: ShardIdentity, progress: Progress) -> bool {
-        let mut map = self.told.lock().unwrap_or_else(PoisonError::into_inner);
-        match map.get_mut(&shard_key(shard)) {
-            Some(entry) if entry.generation == progress.generation => {
-                *entry = progress;
-                true
-            }
-            _ => false,
-        }
+        self.if_owner(shard, progress.generation, |entry| *entry = progress)
     }
 
     /// Whether this is still the newest owner.
     pub fn is_owner(&self, shard: ShardIdentity, generation: Generation) -> bool {
-        let map = self.told.lock().unwrap_or_else(PoisonError::into_inner);
-        map.get(&shard_key(shard))
-            .is_some_and(|entry| entry.generation == generation)
+        self.if_owner(shard, generation, |_| {})
     }
 
     /// Every shard as (count, index) with its progress.
     pub fn all(&self) -> Vec<((u8, u8), Progress)> {
-        let map = self.told.lock().unwrap_or_else(PoisonError::into_inner);
-        map.iter().map(|(key, progress)| (*key, *progress)).collect()
+        self.told.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Of the shards that are fed from here now: the index of the one that has taken in least, and the lowest of each position. What
@@ -179,6 +191,10 @@ impl Shards {
         }
         Some((index, slowest))
     }
+}
+
+fn position(told: &[((u8, u8), Progress)], shard: ShardIdentity) -> Result<usize, usize> {
+    told.binary_search_by_key(&shard_key(shard), |(key, _)| *key)
 }
 
 /// A shard as (count, index).

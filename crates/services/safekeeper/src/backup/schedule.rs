@@ -125,8 +125,8 @@ impl Known {
 /// See the module header.
 #[derive(Default)]
 pub(super) struct Schedule {
-    /// Without the timelines that are having a look.
-    known: BTreeMap<Name, Known>,
+    /// Without the timelines that are having a look. Boxed, because the map's nodes are often half empty.
+    known: BTreeMap<Name, Box<Known>>,
     /// The active timelines, each with whether it has changed since its last visit.
     active: BTreeMap<Name, bool>,
     expiries: BTreeSet<(Instant, Name)>,
@@ -184,7 +184,7 @@ impl Schedule {
                     self.expiries.extend(expiry.map(|at| (at, name)));
                 }
             }
-            self.known.insert(name, known);
+            self.known.insert(name, Box::new(known));
         }
         (total, largest)
     }
@@ -206,7 +206,7 @@ impl Schedule {
 
     /// Takes a timeline's state out, for a look.
     pub(super) fn take(&mut self, name: Name) -> Known {
-        let mut known = self.known.remove(&name).unwrap_or_default();
+        let mut known = *self.known.remove(&name).unwrap_or_default();
         if let Some(at) = known.scheduled.take() {
             self.expiries.remove(&(at, name));
         }
@@ -215,7 +215,7 @@ impl Schedule {
 
     /// A look has ended. The next walk decides what follows.
     pub(super) fn put_back(&mut self, name: Name, known: Option<Known>) {
-        self.known.extend(known.map(|known| (name, known)));
+        self.known.extend(known.map(|known| (name, Box::new(known))));
         self.active.entry(name).or_insert(false);
     }
 }

@@ -3,6 +3,7 @@
 //! The state machine treats WAL as opaque bytes. The driver ensures that every LSN it sees is a record boundary.
 
 use std::mem;
+use std::sync::Arc;
 use std::time::Duration;
 
 use lakebed_quorum::acceptor::{Acceptor, Command, Input, When};
@@ -41,7 +42,7 @@ pub(super) struct AcceptorDriver {
     truncations: u64,
     /// The error that appends get while the disk is full.
     disk_full: Option<String>,
-    metrics: Metrics,
+    metrics: Arc<Metrics>,
 }
 
 impl AcceptorDriver {
@@ -50,7 +51,7 @@ impl AcceptorDriver {
         intake: Intake,
         files: WalFiles,
         publisher: Publisher,
-        metrics: Metrics,
+        metrics: Arc<Metrics>,
     ) -> Self {
         publisher.publish(&acceptor, 0, None);
         AcceptorDriver {

@@ -17,10 +17,14 @@ use crate::storage::wal_store::WalStoreError;
 
 /// The segment files of one timeline.
 #[derive(Clone, Debug)]
-pub struct WalFiles {
+pub struct WalFiles(Arc<Shared>);
+
+/// Even an idle timeline has several clones.
+#[derive(Clone, Debug)]
+struct Shared {
     directory: PathBuf,
     format: WalFormat,
-    /// Shared by all clones.
+    /// Also shared with clones that have other keys.
     start: Arc<AtomicU64>,
     keys: TimelineKeys,
 }
@@ -28,37 +32,37 @@ pub struct WalFiles {
 impl WalFiles {
     /// Files in `directory`, with WAL from `start` on.
     pub fn new(directory: &Path, format: WalFormat, start: Lsn) -> WalFiles {
-        WalFiles {
+        WalFiles(Arc::new(Shared {
             directory: directory.to_owned(),
             format,
             start: Arc::new(AtomicU64::new(start.0)),
             keys: TimelineKeys::default(),
-        }
+        }))
     }
 
     /// Decrypts segments as `keys` says.
     #[must_use]
     pub fn with_keys(mut self, keys: TimelineKeys) -> WalFiles {
-        self.keys = keys;
+        Arc::make_mut(&mut self.0).keys = keys;
         self
     }
 
     pub(crate) fn keys(&self) -> &TimelineKeys {
-        &self.keys
+        &self.0.keys
     }
 
     /// Fails if the tenant's key cannot be used. Call it before serving WAL that was read earlier.
     pub(crate) fn check_key(&self) -> Result<(), WalStoreError> {
-        self.keys.access()?;
+        self.0.keys.access()?;
         Ok(())
     }
 
     /// The segment that holds `at`.
     pub(crate) fn place(&self, at: Lsn) -> Place {
-        let segment_bytes = u64::from(self.format.segment_bytes);
+        let segment_bytes = u64::from(self.0.format.segment_bytes);
         Place::new(
-            &self.directory,
-            &self.keys,
+            &self.0.directory,
+            &self.0.keys,
             segment_bytes,
             at.segment_number(segment_bytes),
         )
@@ -66,9 +70,9 @@ impl WalFiles {
 
     /// The highest LSN that an encrypted segment says was durable, if that is beyond `end`; otherwise any lower one.
     pub(crate) fn encrypted_flush_mark(&self, end: Lsn) -> Result<Lsn, WalStoreError> {
-        let segment_bytes = u64::from(self.format.segment_bytes);
+        let segment_bytes = u64::from(self.0.format.segment_bytes);
         let mut durable = Lsn::INVALID;
-        for number in encrypted_segment::list(&self.directory, segment_bytes, true)? {
+        for number in encrypted_segment::list(&self.0.directory, segment_bytes, true)? {
             let place = self.place(Lsn(number * segment_bytes));
             if place.range.end > end
                 && let Some(entries) = Entries::open(&place, false)?
@@ -81,22 +85,22 @@ impl WalFiles {
 
     /// First position held. It rises when WAL is removed, so a reader looks at it after it read, too.
     pub fn start(&self) -> Lsn {
-        Lsn(self.start.load(Ordering::Acquire))
+        Lsn(self.0.start.load(Ordering::Acquire))
     }
 
     /// The timeline's directory.
     pub(crate) fn directory(&self) -> &Path {
-        &self.directory
+        &self.0.directory
     }
 
     /// WAL below is about to be removed.
     pub(crate) fn raise_start(&self, start: Lsn) {
-        self.start.fetch_max(start.0, Ordering::AcqRel);
+        self.0.start.fetch_max(start.0, Ordering::AcqRel);
     }
 
     /// Format of the WAL.
     pub fn format(&self) -> WalFormat {
-        self.format
+        self.0.format
     }
 
     /// Says that bytes which were read are not the WAL they should be.
@@ -134,7 +138,7 @@ impl WalFiles {
         let place = self.place(at);
         let length = (place.range.end.0 - at.0).min(buffer.len() as u64);
         let buffer = &mut buffer[..length as usize];
-        let (filled, why) = match place.open(&self.keys)? {
+        let (filled, why) = match place.open(&self.0.keys)? {
             Stored::Plain(file) => {
                 let read = read_up_to(&file, buffer, at.0 - place.range.start.0);
                 (read.map_err(WalStoreError::io(&place.plain))?, "is missing")

@@ -55,7 +55,7 @@ pub(crate) fn segment_path(directory: &Path, segment_bytes: u64, number: u64) ->
 /// The WAL of one timeline; see the module header.
 #[derive(Debug)]
 pub struct WalStore {
-    directory: PathBuf,
+    directory: Box<Path>,
     segment_bytes: u64,
     start: Lsn,
     flush: Lsn,
@@ -77,7 +77,7 @@ pub struct WalStore {
     stopped: bool,
     keys: TimelineKeys,
     /// The encrypted segment that is being written.
-    appender: Option<Appender>,
+    appender: Option<Box<Appender>>,
 }
 
 impl WalStore {
@@ -86,13 +86,19 @@ impl WalStore {
     ///
     /// # Panics
     /// When `segment_bytes` is not a power of two.
-    pub fn new(directory: &Path, segment_bytes: u64, start: Lsn, headers: Vec<(Lsn, Vec<u8>)>) -> WalStore {
+    pub fn new(
+        directory: &Path,
+        segment_bytes: u64,
+        start: Lsn,
+        mut headers: Vec<(Lsn, Vec<u8>)>,
+    ) -> WalStore {
+        headers.shrink_to_fit();
         assert!(
             segment_bytes.is_power_of_two(),
             "segments of {segment_bytes} bytes"
         );
         WalStore {
-            directory: directory.to_owned(),
+            directory: directory.into(),
             segment_bytes,
             start,
             flush: start,
@@ -304,7 +310,7 @@ impl WalStore {
     fn check_running(&self) -> Result<(), WalStoreError> {
         if self.stopped {
             Err(WalStoreError::Stopped {
-                path: self.directory.clone(),
+                path: self.directory.to_path_buf(),
             })
         } else {
             Ok(())
@@ -380,7 +386,7 @@ impl WalStore {
             self.dirty.insert(number, file);
         }
         self.dirty.get(&number).ok_or_else(|| WalStoreError::Stopped {
-            path: self.directory.clone(),
+            path: self.directory.to_path_buf(),
         })
     }
 
@@ -528,7 +534,7 @@ impl WalStore {
             file.sync_data()
                 .map_err(|error| WalStoreError::io(&self.segment_path(*number))(error))?;
         }
-        self.appender.as_ref().map(Appender::sync).transpose()?;
+        self.appender.as_deref().map(Appender::sync).transpose()?;
         // The segment that is being written stays open; it is asked for again at once.
         let current = self.write.segment_number(self.segment_bytes);
         self.dirty.retain(|number, _| *number == current);

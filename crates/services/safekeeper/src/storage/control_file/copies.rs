@@ -15,7 +15,7 @@
 
 use std::fs;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use lakebed_quorum::acceptor::Durable;
 
@@ -28,7 +28,7 @@ const FIRST_WRITE: u64 = 1;
 /// The control file of a timeline in the hands of its one writer.
 #[derive(Debug)]
 pub struct ControlFile {
-    directory: PathBuf,
+    directory: Box<Path>,
     /// Number of the last write.
     written: u64,
     /// What it wrote.
@@ -50,7 +50,7 @@ impl ControlFile {
     /// What [`ControlFile::create`] made, where it is now.
     pub(crate) fn just_created(directory: &Path, state: &Durable) -> ControlFile {
         ControlFile {
-            directory: directory.to_owned(),
+            directory: directory.into(),
             written: FIRST_WRITE,
             state: state.clone(),
         }
@@ -63,7 +63,7 @@ impl ControlFile {
     pub fn open(directory: &Path) -> Result<ControlFile, ControlFileError> {
         let (written, state) = newest(directory)?;
         let mut control = ControlFile {
-            directory: directory.to_owned(),
+            directory: directory.into(),
             written,
             state,
         };

@@ -107,7 +107,7 @@ impl WalStore {
                     let number = previous.range().start.segment_number(self.segment_bytes);
                     self.dirty.insert(number, previous.into_file());
                 }
-                self.open_appender(key, end)?
+                Box::new(self.open_appender(key, end)?)
             }
         };
         Ok(self.appender.insert(appender))
