@@ -1,6 +1,5 @@
 //! `lakebed pageserver`.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -236,11 +235,7 @@ fn sample(node: &Node, samples: &mut Samples) {
             bytes as f64,
         );
     }
-    let mut sizes = BTreeMap::new();
-    for timeline in node.timelines() {
-        *sizes.entry(timeline.identity.tenant).or_insert(0) += timeline.sizes().layer_bytes;
-    }
-    let (largest, others) = largest_tenants(sizes);
+    let (largest, others) = largest_tenants(node.layer_bytes());
     let largest = largest
         .into_iter()
         .map(|(tenant, bytes)| (tenant.to_string(), bytes));

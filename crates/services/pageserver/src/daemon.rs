@@ -27,7 +27,7 @@ use tonic::service::Routes;
 
 use crate::config::{PageserverConfig, PageserverLimits};
 use crate::metrics::Metrics;
-use crate::node::{DISCARDED, Node};
+use crate::node::{Attached, DISCARDED, Node};
 use crate::read::hot::{Heat, Order, PageName};
 use crate::read::readers::Readers;
 use crate::service::PageService;
@@ -221,17 +221,18 @@ fn open_directory(directory: &Path) -> anyhow::Result<File> {
 
 /// What `/v1/layers` tells: the layers of every timeline, as its manifest has them, and which of them are on local disk.
 pub fn layers_json(node: &Node) -> serde_json::Value {
-    let layers = |timeline: &Arc<crate::timeline::Timeline>| {
-        let identity = &timeline.identity;
+    let layers = |timeline: &Attached| {
+        let identity = timeline.identity();
+        let (map, local) = timeline.layers();
         json!({
             "tenant": identity.tenant,
             "timeline": identity.timeline,
             "shard": identity.shard.to_string(),
-            "map": *timeline.layer_map(),
-            "local": timeline.local_layers(),
+            "map": *map,
+            "local": local,
         })
     };
-    json!({ "timelines": node.timelines().iter().map(layers).collect::<Vec<_>>() })
+    json!({ "timelines": node.attached().iter().map(layers).collect::<Vec<_>>() })
 }
 
 /// What `/v1/pages/hot` is asked.

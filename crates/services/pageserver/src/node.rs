@@ -26,7 +26,7 @@
 //! 5. the [locks of a timeline](crate::timeline#lock-order), whose first is never taken under 2 to 4. Closing a
 //!    timeline tries that one before it takes 3.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -72,6 +72,7 @@ mod attached;
 mod attachments;
 mod branch_import;
 mod claims;
+mod closed;
 mod closing;
 mod encryption;
 mod error;
@@ -94,7 +95,7 @@ mod turns;
 
 pub(crate) use attached::Attached;
 pub use attachments::{Attachment, TimelineSpec};
-pub(crate) use closing::Closed;
+pub(crate) use closed::Closed;
 pub use error::NodeError;
 pub use secondary::SecondaryStatus;
 pub(crate) use storage::DISCARDED;
@@ -175,6 +176,8 @@ pub struct Node {
     pub(crate) watches: Watches,
     /// Turns of sweeps: after an attach, those of all timelines are due together.
     pub(crate) sweeps: FairQueue,
+    /// See [`closed::BACKGROUND_OPENS`].
+    background_opens: Semaphore,
     /// Notified when the gauges of what is kept may be out of date.
     kept_news: Notify,
     tasks: TaskTracker,
@@ -250,6 +253,7 @@ impl Node {
             import_check: Default::default(),
             watches: Watches::default(),
             sweeps: FairQueue::new(SWEEPS),
+            background_opens: Semaphore::new(closed::BACKGROUND_OPENS),
             kept_news: Notify::new(),
             tasks: TaskTracker::new(),
             shutdown,
@@ -299,6 +303,15 @@ impl Node {
 
     pub(crate) fn shard_totals(&self) -> Vec<(ShardKey, Arc<ShardTotals>)> {
         self.table.all_totals()
+    }
+
+    /// The bytes of each tenant's layers, in all its timelines here.
+    pub fn layer_bytes(&self) -> BTreeMap<TenantId, u64> {
+        let mut sums = BTreeMap::new();
+        for ((tenant, _), totals) in self.shard_totals() {
+            *sums.entry(tenant).or_default() += totals.layer_bytes.get().cast_unsigned();
+        }
+        sums
     }
 
     /// A timeline whose ingest has stopped, and why.

@@ -19,13 +19,18 @@ pub(crate) struct Summary {
     figures: v1::TimelineFigures,
     /// Encoded, which takes a third of the memory.
     inventory: Box<[u8]>,
-    /// The earliest time of a transaction that ended after the timeline's start.
-    pub first_commit_unix_micros: Option<i64>,
+    /// The horizon that the controllers have allowed, or else the start, and its time.
+    pub horizon: (Lsn, i64),
+    /// Of the transactions that ended after that: the first LSN, and the earliest time.
+    pub after_horizon: Option<(Lsn, i64)>,
 }
 
 impl Summary {
     pub fn of(timeline: &Timeline) -> Summary {
         let start = timeline.identity.start;
+        let allowed = timeline.kept_history().allowed;
+        let commit = timeline.catalogue(|catalogue| catalogue.commit_at(allowed));
+        let horizon = commit.filter(|(lsn, _)| *lsn > start).unwrap_or((start, 0));
         Summary {
             status: TimelineStatus {
                 closed: true,
@@ -38,13 +43,14 @@ impl Summary {
             },
             figures: figures(timeline),
             inventory: inventory(timeline).encode_to_vec().into(),
-            first_commit_unix_micros: timeline.catalogue(|catalogue| earliest_after(catalogue, start)),
+            horizon,
+            after_horizon: timeline.catalogue(|catalogue| earliest_after(catalogue, horizon.0)),
         }
     }
 
     pub fn status(&self, closed: &ClosedTimeline) -> TimelineStatus {
         TimelineStatus {
-            local_layers: closed.local_layers.iter().filter(|it| it.is_local()).count(),
+            local_layers: closed.local_layers().len(),
             ..self.status.clone()
         }
     }

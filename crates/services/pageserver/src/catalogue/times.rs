@@ -42,10 +42,10 @@ pub(super) fn passed(catalogue: &Catalogue, window: Range<i64>, lsn: Lsn) -> Pas
     passed
 }
 
-/// The earliest time of an entry after `lsn`, which is not before the timeline's start.
-pub(crate) fn earliest_after(catalogue: &Catalogue, lsn: Lsn) -> Option<i64> {
-    let later = catalogue.times.iter().filter(|(end, _)| *end > lsn);
-    later.map(|(_, time)| *time).min()
+/// The first LSN and the earliest time of the entries after `lsn`, which is not before the timeline's start.
+pub(crate) fn earliest_after(catalogue: &Catalogue, lsn: Lsn) -> Option<(Lsn, i64)> {
+    let later = catalogue.times.iter().copied().filter(|(end, _)| *end > lsn);
+    later.reduce(|(first, earliest), (_, time)| (first, earliest.min(time)))
 }
 
 /// The last prepare at or before a time, among the transactions that are still prepared just before the entry `next`.

@@ -151,22 +151,22 @@ impl Node {
 
     /// Makes this node the owner at `generation`, and stops the timelines of a lower one. Returns whether it is new.
     pub(super) fn claim(&self, key: ShardKey, generation: Generation) -> Result<bool, NodeError> {
-        let closed = self.table.claim(key, generation)?;
+        let former = self.table.claim(key, generation)?;
         self.secondaries.forget_copies(key);
         let mut is_quiet = true;
-        for running in closed.iter().flatten() {
+        for running in former.iter().flatten() {
             running.stop.cancel();
             running.timeline.claim().close();
             is_quiet &= running.timeline.try_supersede(generation);
             // A recovery may have given the same LSNs other pages, and the next owner does not know which drops were forgotten.
             self.pages.forget(running.timeline.identity.timeline);
         }
-        if closed.is_some() {
+        if former.is_some() {
             // A commit in progress here is as good as a former owner elsewhere.
             let first = tenure::extend(&self.storage.manifests_directory(key), generation, is_quiet);
             self.table.set_tenure(key, first);
         }
-        Ok(closed.is_some())
+        Ok(former.is_some())
     }
 }
 
@@ -386,17 +386,16 @@ impl Opener<'_> {
         let node = self.node;
         let tally = || Arc::new(Tally::new(&node.metrics, node.table.totals(self.key)));
         timeline.tally.get_or_init(tally).update(&timeline);
+        timeline.chores().prefetch = match is_local {
+            true => Prefetch::AtFirstUse,
+            false => Prefetch::Now,
+        };
         let running = Running::new(node, timeline, spec);
         // A new branch will probably get a compute.
         if pause == AFTER_ANSWER {
             running.usage.note();
         }
         node.table.insert(self.key, running.clone());
-        let prefetch = if is_local {
-            Prefetch::AtFirstUse
-        } else {
-            Prefetch::Now
-        };
-        running.start(node, pause, prefetch);
+        running.start(node, pause);
     }
 }

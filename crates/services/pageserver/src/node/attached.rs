@@ -1,11 +1,13 @@
 //! A timeline of the shard table, and what can be asked of it without opening it.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use lakebed_layer::{LayerId, LayerMap};
 use lakebed_proto::v1;
 use lakebed_types::TimelineId;
 
-use super::closing::Closed;
+use super::Closed;
 use crate::summary::{self, TimelineStatus};
 use crate::timeline::claim::ClaimState;
 use crate::timeline::{Identity, Timeline};
@@ -42,6 +44,22 @@ impl Attached {
         match self {
             Attached::Open(timeline) => summary::inventory(timeline),
             Attached::Closed(closed) => closed.summary.inventory(),
+        }
+    }
+
+    /// The layers, and which of them are local.
+    pub fn layers(&self) -> (Arc<LayerMap>, BTreeSet<LayerId>) {
+        match self {
+            Attached::Open(timeline) => (timeline.layer_map(), timeline.local_layers()),
+            Attached::Closed(closed) => (closed.timeline.layer_map(), closed.timeline.local_layers()),
+        }
+    }
+
+    /// See [`ShardTable::plaintext_objects`](super::table::ShardTable::plaintext_objects).
+    pub fn plaintext_objects(&self) -> u64 {
+        match self {
+            Attached::Open(timeline) => timeline.encryptor().plaintext_objects(),
+            Attached::Closed(closed) => closed.timeline.plaintext_objects,
         }
     }
 

@@ -23,7 +23,7 @@ use crate::timeline::{Timeline, TimelineError};
 const RETRY: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
 /// Concurrent claims when a whole shard is fenced.
 const CLAIMS_AT_ONCE: usize = 16;
-/// An unclaimed timeline keeps archived WAL from expiring for at most this long, or twice that if it is closed.
+/// An unclaimed timeline keeps archived WAL from expiring for at most this long.
 const WAL_HOLD: Duration = Duration::from_secs(3600);
 /// A request looks its timeline up at most this often.
 const LOOKUPS: usize = 4;
@@ -143,11 +143,11 @@ async fn reopen_from_storage(node: Arc<Node>, outdated: Attached) {
     let (identity, table) = (outdated.identity().clone(), &node.table);
     let key = (identity.tenant, identity.shard);
     let mut turn = table.turn(key).await;
-    let Some((mut attachment, closed)) = table.take_with_descendants(&outdated) else {
+    let Some((mut attachment, open)) = table.take_with_descendants(&outdated) else {
         return;
     };
     drop(outdated);
-    for running in closed {
+    for running in open {
         running.timeline.mark_outdated().await;
         running.stop.cancel();
         running.timeline.claim().close();

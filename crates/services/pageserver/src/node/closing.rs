@@ -1,101 +1,48 @@
-//! Closes the idle timelines that a node has too many of, and opens each again when it is needed.
-//!
-//! ```text
-//!  open ──idle, and among the least recently used──► closed ──a request, new WAL, a new description or a chore──► open
-//! ```
+//! Closes the idle timelines that a node has too many of. [`super::closed`] opens them again.
 //!
 //! A timeline is closed only while the shard table has its sole reference, so no request or branch ever holds a closed one.
-//! A closed timeline has one small task, which alone opens it.
 
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lakebed_transport::Backoff;
-use tokio::sync::Notify;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
-use super::pending::OPEN_TIMEOUT;
 use super::running::Running;
-use super::{Attached, Node, NodeError, blocking, claims};
+use super::{Closed, Node, blocking};
 use crate::clock::sleep_until;
-use crate::summary::Summary;
-use crate::timeline::Timeline;
-use crate::timeline::closed::ClosedTimeline;
-use crate::timeline::warm_up::Prefetch;
-use crate::write::feed::closed::ClosedWatch;
 
 /// The least time between two passes over the open timelines.
-const PASS: Duration = Duration::from_secs(1);
-/// Delay after a failure to open a timeline, at first and at most.
-const RETRY: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
-/// A request waits at most this often for its timeline to open.
-const LOOKUPS: usize = 4;
-
-/// A closed timeline in the shard table.
-pub(crate) struct Closed {
-    pub timeline: ClosedTimeline,
-    pub summary: Summary,
-    wanted: Notify,
-    /// Cancelled when it leaves the table, or the node stops.
-    pub(super) left: CancellationToken,
-}
-
-impl Closed {
-    /// Has it opened in the background.
-    pub fn want(&self) {
-        self.wanted.notify_one();
-    }
-}
-
-/// Looks a timeline up, and has it opened if it is closed.
-pub(super) async fn opened<F>(lookup: impl Fn() -> F) -> Result<Arc<Timeline>, NodeError>
-where
-    F: Future<Output = Result<Attached, NodeError>>,
-{
-    let mut waits = 0;
-    loop {
-        let closed = match lookup().await? {
-            Attached::Open(timeline) => return Ok(timeline),
-            Attached::Closed(closed) => closed,
-        };
-        closed.want();
-        waits += 1;
-        let left = tokio::time::timeout(OPEN_TIMEOUT, closed.left.cancelled());
-        if waits > LOOKUPS || left.await.is_err() {
-            return Err(NodeError::Opening(closed.timeline.identity.timeline));
-        }
-    }
-}
+pub(super) const PASS: Duration = Duration::from_secs(1);
 
 /// Keeps at most `limit` idle timelines open, besides the ancestors of open ones. Below that, it has no timer.
 pub(super) async fn run(node: Arc<Node>, limit: usize) {
     loop {
-        let mut is_due = None;
+        let mut due = None;
         if node.table.open_count() > limit {
-            is_due = Some(Instant::now() + node.config.idle());
+            due = Some(Instant::now() + node.config.idle());
             for running in least_recently_used(&node, limit) {
                 // It may have come into use while others were closed.
                 if is_idle(&node, &running, Instant::now()) && close(&node, running).await {
                     // Its parent may be next.
-                    is_due = Some(Instant::now());
+                    due = Some(Instant::now());
                 }
             }
         }
         tokio::time::sleep(PASS).await;
         tokio::select! {
             () = node.table.has_opened() => {}
-            () = sleep_until(is_due) => {}
+            () = sleep_until(due) => {}
         }
     }
 }
 
 /// The idle timelines, but for the `limit` that were used last.
 fn least_recently_used(node: &Node, limit: usize) -> Vec<Running> {
-    let (open, now) = (node.table.running(), Instant::now());
+    let open = node.table.running();
     let parent = |running: &Running| Some(Arc::as_ptr(&running.timeline.parent()?.timeline));
     let parents: HashSet<_> = open.iter().filter_map(parent).collect();
+    let now = Instant::now();
     let mut idle = Vec::new();
     for running in open {
         if is_idle(node, &running, now) && !parents.contains(&Arc::as_ptr(&running.timeline)) {
@@ -108,11 +55,10 @@ fn least_recently_used(node: &Node, limit: usize) -> Vec<Running> {
 }
 
 fn is_idle(node: &Node, running: &Running, now: Instant) -> bool {
-    let is_unused = running
-        .usage
-        .last(now)
-        .is_none_or(|last| now - last >= node.config.idle());
-    is_unused && running.is_dormant() && running.timeline.is_at_rest()
+    let last_use = running.usage.last(now);
+    last_use.is_none_or(|last| now - last >= node.config.idle())
+        && running.is_dormant()
+        && running.timeline.is_at_rest()
 }
 
 /// Returns whether the timeline is closed. If it has come into use meanwhile, its tasks start again.
@@ -121,94 +67,118 @@ async fn close(node: &Arc<Node>, running: Running) -> bool {
     let node = node.clone();
     // Summing up and freeing a large catalogue takes a while.
     let closed = blocking(move || {
-        let is_closed = close_paused(&node, &running.timeline);
+        let safekeepers = node.table.begin_closing(&running.timeline);
+        let is_closed = safekeepers.is_some_and(|safekeepers| finish(&node, &running, &safekeepers));
         if !is_closed {
-            running.start(&node, Duration::ZERO, Prefetch::after_pause(&running.timeline));
+            running.start(&node, Duration::ZERO);
         }
         is_closed
     });
     closed.await.unwrap_or(false)
 }
 
-fn close_paused(node: &Arc<Node>, timeline: &Arc<Timeline>) -> bool {
-    let Some(safekeepers) = node.table.begin_closing(timeline) else {
-        return false;
-    };
+fn finish(node: &Arc<Node>, running: &Running, safekeepers: &[String]) -> bool {
+    let timeline = &running.timeline;
     timeline.close(|remains| {
-        // The reloaded catalogue does not know which drops were forgotten.
-        node.pages.forget(timeline.identity.timeline);
-        let closed = Arc::new(Closed {
-            timeline: remains,
-            summary: Summary::of(timeline),
-            wanted: Notify::new(),
-            left: node.shutdown.child_token(),
-        });
+        // The reloaded catalogue does not know which drops were forgotten. This visits the whole cache.
+        if running.usage.last(Instant::now()).is_some() {
+            node.pages.forget(timeline.identity.timeline);
+        }
         if let Some(tally) = timeline.tally.get() {
             tally.forget_catalogue();
         }
-        if !node.table.finish_closing(timeline, &closed) {
-            return false;
+        let closed = Closed::new(node, timeline, remains);
+        let is_replaced = node.table.finish_closing(timeline, &closed);
+        if is_replaced {
+            closed.start(node, timeline, safekeepers);
         }
-        let watch = ClosedWatch::new(&node.watches, timeline, &safekeepers);
-        let due = timeline.next_chore().and_then(spread);
-        node.tasks
-            .spawn(open_when_needed(node.clone(), closed, watch, due));
-        true
+        is_replaced
     })
 }
 
-/// Up to twice as far away. After a start, the chores of all timelines are due together, and would open them all.
-fn spread(at: Instant) -> Option<Instant> {
-    at.checked_add(
-        at.saturating_duration_since(Instant::now())
-            .mul_f64(rand::random()),
-    )
-}
+#[cfg(test)]
+mod tests {
+    use lakebed_blobstore::BlobStore;
+    use lakebed_types::{Generation, Lsn, PgVersion, ShardCount, ShardIdentity, TenantId, TimelineId};
 
-async fn open_when_needed(node: Arc<Node>, closed: Arc<Closed>, watch: ClosedWatch, due: Option<Instant>) {
-    tokio::select! {
-        () = closed.left.cancelled() => return,
-        () = closed.wanted.notified() => {}
-        () = watch.needs_feed() => {}
-        () = sleep_until(due) => {}
-    }
-    // Boxed, so that the task stays small.
-    Box::pin(closed.left.run_until_cancelled(open_with_retries(&node, &closed))).await;
-}
+    use super::*;
+    use crate::metrics::Metrics;
+    use crate::node::TimelineSpec;
+    use crate::storage::manifest::Cluster;
+    use crate::timeline::history::Kept;
+    use crate::timeline::{Identity, Timeline};
 
-async fn open_with_retries(node: &Arc<Node>, closed: &Arc<Closed>) {
-    let identity = &closed.timeline.identity;
-    let mut backoff = Backoff::new(RETRY.0, RETRY.1);
-    loop {
-        node.keyring().available(identity.tenant).await;
-        let Err(error) = open(node, closed).await else {
-            return;
+    /// A node with one stored timeline, whose tasks have ended.
+    async fn paused(home: &std::path::Path) -> (Arc<Node>, Running) {
+        let config = serde_json::json!({
+            "node_id": 1, "data_dir": home, "listen": "127.0.0.1:0", "admin_listen": "127.0.0.1:0", "store": "memory:",
+        });
+        let node = Node::new(
+            serde_json::from_value(config).unwrap(),
+            Default::default(),
+            BlobStore::open("memory:").unwrap(),
+            Metrics::register(&mut Default::default()),
+            Default::default(),
+        );
+        let identity = Identity {
+            tenant: TenantId([1; 16]),
+            timeline: TimelineId([2; 16]),
+            shard: ShardIdentity::new(0, ShardCount::new(1).unwrap()).unwrap(),
+            generation: Generation(1),
+            cluster: Cluster {
+                system_identifier: 7,
+                postgres_major: PgVersion::V15,
+                wal_segment_bytes: 1 << 24,
+                data_checksums: false,
+            },
+            start: Lsn(0x1000),
+            consistent: Lsn(0x1000),
         };
-        tracing::warn!(timeline = %identity.timeline, %error, "could not open a closed timeline; retrying");
-        // A former owner may have replaced a layer, which only the stored manifests can tell.
-        if matches!(&error, NodeError::Timeline(cause) if !cause.may_pass()) && !error.is_of_key() {
-            return node.spawn(claims::reopen(node.clone(), Attached::Closed(closed.clone())));
-        }
-        tokio::time::sleep(backoff.next_delay()).await;
+        let spec = TimelineSpec {
+            timeline: identity.timeline,
+            parent: None,
+            cluster: identity.cluster,
+            safekeepers: Vec::new(),
+            kept: Kept::default(),
+            images: Default::default(),
+        };
+        let key = (identity.tenant, identity.shard);
+        let storage = node
+            .storage
+            .of_timeline(key, identity.generation, identity.timeline);
+        node.claim(key, identity.generation).unwrap();
+        let running = Running::new(&node, Timeline::create(identity, None, storage), spec);
+        running.timeline.flush().await.unwrap();
+        running.timeline.chores().is_compacted = true;
+        node.table.insert(key, running.clone());
+        (node, running)
     }
-}
 
-async fn open(node: &Arc<Node>, closed: &Arc<Closed>) -> Result<(), NodeError> {
-    let identity = &closed.timeline.identity;
-    let (key, id) = ((identity.tenant, identity.shard), identity.timeline);
-    let parent = match closed.timeline.parent {
-        Some(parent) => Some(node.open_timeline(key, parent.timeline).await?),
-        None => None,
-    };
-    let storage = node.storage.of_timeline(key, identity.generation, id);
-    let copy = node.storage.manifest_copy(key, identity.generation, id);
-    let timeline = closed.timeline.open(parent, storage, copy).await?;
-    // It may have been deleted or superseded meanwhile.
-    if let Some(running) = node
-        .table
-        .reopen(closed, |spec| Running::new(node, timeline, spec))
-    {
-        running.start(node, Duration::ZERO, Prefetch::after_pause(&running.timeline));
+    #[tokio::test]
+    async fn whatever_happens_while_a_timeline_closes_keeps_it_open() {
+        let home = tempfile::tempdir().unwrap();
+        let (node, running) = paused(home.path()).await;
+        let begin = || node.table.begin_closing(&running.timeline).is_some();
+
+        let held = node.timelines();
+        assert!(!begin());
+        drop(held);
+
+        assert!(begin());
+        drop(node.timelines());
+        assert!(!finish(&node, &running, &[]), "the borrower may have changed it");
+
+        let key = (running.timeline.identity.tenant, running.timeline.identity.shard);
+        let mut spec = running.spec.clone();
+        spec.kept.horizon = Lsn(0x1000);
+        node.table.update(key, &spec, Default::default());
+        assert!(begin());
+        assert!(
+            !finish(&node, &running, &[]),
+            "compaction has not seen the horizon"
+        );
+
+        assert!(begin() && finish(&node, &running, &[]));
+        assert!(node.timelines().is_empty());
     }
-    Ok(())
 }

@@ -109,26 +109,31 @@ impl<'a> TenantEncryptor<'a> {
         let mut outcome = Ok(());
         if !required {
             for timeline in self.table.attached_to(tenant, None) {
-                match timeline {
-                    Attached::Open(open) => outcome = outcome.and(open.encryptor().encrypt_objects().await),
-                    // The next pass finds it open.
-                    Attached::Closed(closed) if closed.timeline.plaintext_objects > 0 => closed.want(),
-                    Attached::Closed(_) => {}
+                if timeline.plaintext_objects() == 0 {
+                    continue;
                 }
+                let own = timeline.identity();
+                let encrypt = async {
+                    let open = self
+                        .table
+                        .opened((tenant, own.shard), own.timeline, self.keyring())
+                        .await?;
+                    Ok::<_, NodeError>(open.encryptor().encrypt_objects().await?)
+                };
+                outcome = outcome.and(encrypt.await);
             }
         }
         let files = self.plaintext_files(tenant).await?;
         let places: HashSet<_> = files.iter().map(|file| (file.shard, file.timeline)).collect();
         for (shard, id) in &places {
-            // A closed timeline opens for the next pass.
-            let timeline = self.table.timeline(tenant, shard.1, *id);
-            for handle in timeline.map(|timeline| timeline.handles()).unwrap_or_default() {
-                outcome = outcome.and(
-                    handle
-                        .replace_plaintext()
-                        .await
-                        .map_err(TimelineError::Unobtainable),
-                );
+            let timeline = self.table.opened(*shard, *id, self.keyring()).await;
+            for handle in timeline
+                .as_ref()
+                .map(|timeline| timeline.handles())
+                .unwrap_or_default()
+            {
+                let replaced = handle.replace_plaintext().await;
+                outcome = outcome.and(replaced.map_err(|error| TimelineError::Unobtainable(error).into()));
             }
         }
         for shard in places.iter().map(|(shard, _)| *shard).collect::<HashSet<_>>() {

@@ -1,11 +1,10 @@
 //! Finds a node's timelines, and waits for those that are closed or about to open.
 
-use std::future::ready;
 use std::sync::Arc;
 
 use lakebed_types::{Generation, ShardIdentity, TenantId, TimelineId};
 
-use super::{Attached, Closed, Node, NodeError, ShardKey, claims, closing};
+use super::{Attached, Closed, Node, NodeError, ShardKey, claims, closed};
 use crate::timeline::Timeline;
 
 impl Node {
@@ -42,7 +41,7 @@ impl Node {
         shard: ShardIdentity,
         id: TimelineId,
     ) -> Result<Arc<Timeline>, NodeError> {
-        closing::opened(|| async {
+        closed::opened(|| async {
             if let Ok(open @ Attached::Open(_)) = self.table.find((tenant, shard), id) {
                 return Ok(open);
             }
@@ -69,7 +68,7 @@ impl Node {
         tenant: TenantId,
         id: TimelineId,
     ) -> Result<Arc<Timeline>, NodeError> {
-        closing::opened(|| async {
+        closed::opened(|| async {
             self.keyring().check(tenant)?;
             let pending = self.table.pending();
             pending.wait(tenant, id, ShardIdentity::keeps_catalogue).await?;
@@ -107,7 +106,7 @@ impl Node {
         key: ShardKey,
         id: TimelineId,
     ) -> Result<Arc<Timeline>, NodeError> {
-        closing::opened(|| ready(self.table.find(key, id))).await
+        self.table.opened(key, id, self.keyring()).await
     }
 
     /// As [`Node::open_timeline`], at the generation at which it was listed.

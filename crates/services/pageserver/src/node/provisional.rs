@@ -68,7 +68,7 @@ pub(crate) async fn find(
     Box::pin(async {
         // A timeline that is open but cannot be claimed is as good as a provisional one.
         let unclaimed = || async {
-            match node.timeline(key.0, key.1, id) {
+            match node.open_timeline(key, id).await {
                 Ok(timeline) => Some(timeline),
                 Err(_) => open(node, key, id).await,
             }

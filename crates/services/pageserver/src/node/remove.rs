@@ -39,7 +39,7 @@ impl Node {
         generation: Generation,
         timeline: TimelineId,
     ) -> Result<(), NodeError> {
-        let was_open = self.table.has_timeline(key, timeline);
+        let was_attached = self.table.has_timeline(key, timeline);
         let (running, others) = self.table.remove_timeline(key, generation, timeline)?;
         if let Some(running) = running {
             // Writes in flight finish first: one that is cancelled may still take effect later.
@@ -50,7 +50,7 @@ impl Node {
         // Before the parent forgets it: from then on what is left could not be read, and nobody would look for it.
         let place = Place::new(&self.storage.store(generation), key.0, key.1, timeline);
         deletion::delete(&self.storage.store(generation), &place, key, generation).await?;
-        if !was_open && !others.iter().any(|other| other.has_branch(timeline)) {
+        if !was_attached && !others.iter().any(|other| other.has_branch(timeline)) {
             // A former owner may still be creating it, and nothing would remove the branch point later.
             super::claims::fence_all(self, &others).await?;
         }

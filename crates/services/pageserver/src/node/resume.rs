@@ -48,7 +48,7 @@ impl Node {
                 open.collect::<()>().await;
             };
             if node.shutdown.run_until_cancelled(open).await.is_some() {
-                let (timelines, seconds) = (node.timelines().len(), begin.elapsed().as_secs_f64());
+                let (timelines, seconds) = (node.table.timeline_count(), begin.elapsed().as_secs_f64());
                 tracing::info!(timelines, seconds, "reopened the previously attached shards");
             }
         });

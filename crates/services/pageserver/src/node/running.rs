@@ -13,7 +13,7 @@ use super::{Node, TimelineSpec, claims};
 use crate::maintenance::compaction;
 use crate::timeline::Timeline;
 use crate::timeline::claim::ClaimState;
-use crate::timeline::warm_up::{self, Prefetch};
+use crate::timeline::warm_up;
 use crate::write::feed;
 
 #[derive(Clone)]
@@ -39,7 +39,7 @@ pub(super) struct Usage {
 }
 
 impl Usage {
-    /// Notes that a reference has left the table.
+    /// Notes that a reference has left the table, or that the description has changed.
     pub fn lend(&self) {
         raise(&self.is_lent);
     }
@@ -100,7 +100,7 @@ impl Running {
     }
 
     /// Starts its claim, and after `delay` its feed, flushes, compaction and warm-up.
-    pub fn start(&self, node: &Arc<Node>, delay: Duration, prefetch: Prefetch) {
+    pub fn start(&self, node: &Arc<Node>, delay: Duration) {
         let timeline = || self.timeline.clone();
         let stop = self.stop.child_token();
         *self.pause.lock().unwrap_or_else(PoisonError::into_inner) = stop.clone();
@@ -110,7 +110,7 @@ impl Running {
         }
         let compaction = compaction::run(node.clone(), timeline(), stop.clone());
         self.spawn_after(node, delay, compaction);
-        let warm_up = warm_up::run(timeline(), prefetch, node.config.idle(), stop.clone());
+        let warm_up = warm_up::run(timeline(), node.config.idle(), stop.clone());
         self.spawn_after(node, delay, warm_up);
         let feed = feed::run(node.clone(), timeline(), self.safekeepers.subscribe(), stop);
         self.spawn_after(node, delay, feed);

@@ -219,14 +219,8 @@ impl ShardTable {
         let pending = pending.map(|(_, attachment)| attachment.timelines.len() as u64);
         let held = of_tenant(&shards, tenant).filter(|(_, shard)| !shard.dropped);
         let held = held.map(|(_, shard)| {
-            let open = shard
-                .open_timelines()
-                .map(|timeline| timeline.encryptor().plaintext_objects());
-            let closed = shard
-                .closed
-                .values()
-                .map(|it| it.closed.timeline.plaintext_objects);
-            open.chain(closed).sum::<u64>() + shard.unopened.len() as u64
+            let attached = shard.attached().map(|timeline| timeline.plaintext_objects());
+            attached.sum::<u64>() + shard.unopened.len() as u64
         });
         pending.chain(held).sum()
     }

@@ -30,24 +30,27 @@ fn window(request: &v1::FindHorizonRequest) -> (Option<i64>, i64) {
     (cut, now)
 }
 
-/// As [`find`], if none of a closed timeline's own history has expired. The controllers ask that every hour.
+/// The present horizon of a closed timeline, unless [`find`] might raise it. The controllers ask at least every hour.
 pub(super) fn find_closed(
     closed: &Closed,
     request: &v1::FindHorizonRequest,
 ) -> Option<v1::FindHorizonResponse> {
     let (cut, now) = window(request);
-    let start = closed.timeline.identity.start;
-    let first = closed.summary.first_commit_unix_micros;
-    let wal_bytes = closed.summary.last_record().0 - start.0;
-    let is_retained = |first| {
-        cut.is_none_or(|cut| cut < first) && request.window_bytes.is_none_or(|bytes| wal_bytes <= bytes)
+    let summary = &closed.summary;
+    let is_retained = |(first, earliest): (Lsn, i64)| {
+        let wal_bytes = summary.last_record().0.saturating_sub(first.0);
+        cut.is_none_or(|cut| cut < earliest) && request.window_bytes.is_none_or(|bytes| wal_bytes < bytes)
     };
-    first.is_none_or(is_retained).then_some(v1::FindHorizonResponse {
-        at_end: first.is_none(),
-        lsn: start.0,
-        unix_micros: 0,
-        now_unix_micros: now,
-    })
+    let (lsn, unix_micros) = summary.horizon;
+    summary
+        .after_horizon
+        .is_none_or(is_retained)
+        .then_some(v1::FindHorizonResponse {
+            at_end: summary.after_horizon.is_none(),
+            lsn: lsn.0,
+            unix_micros,
+            now_unix_micros: now,
+        })
 }
 
 /// The end of the last commit before the window, or the timeline's start.

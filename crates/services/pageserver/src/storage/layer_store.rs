@@ -133,12 +133,9 @@ pub struct LayerStore {
     /// Whose key encrypts the layers.
     tenant: Option<TenantId>,
     owner: Owner,
-    /// Prefix of the objects.
+    /// The timeline's directory in object storage.
     remote: String,
-    /// Object with the layers that were read lately.
-    recent: String,
-    /// `None` for a secondary, or another reader without a generation.
-    manifests: Option<Place>,
+    /// Zero for a secondary, or another reader that owns nothing.
     generation: Generation,
     next_number: AtomicU64,
     disk: Arc<LayerDisk>,
@@ -156,15 +153,12 @@ impl LayerStore {
         remote: &str,
         (generation, first_number): (Generation, u64),
     ) -> LayerStore {
-        let timeline = paths::timeline_in(remote).filter(|_| generation != Generation(0));
         LayerStore {
-            manifests: timeline.map(|timeline| Place::in_directory(&store, timeline, remote.to_owned())),
             directory,
             store,
             tenant: paths::tenant_in(remote),
             owner: lakebed_blobstore::owner_of(remote),
-            remote: format!("{remote}/{}", paths::LAYERS),
-            recent: format!("{remote}/{}", paths::RECENT),
+            remote: remote.to_owned(),
             generation,
             next_number: AtomicU64::new(first_number),
             disk,
@@ -200,9 +194,11 @@ impl LayerStore {
 
     /// Whether no other node may delete the objects. If object storage does not respond, an owner assumes so.
     pub(super) async fn is_newest_owner(&self) -> bool {
-        let Some(manifests) = &self.manifests else {
+        let timeline = paths::timeline_in(&self.remote).filter(|_| self.generation != Generation(0));
+        let Some(timeline) = timeline else {
             return false;
         };
+        let manifests = Place::in_directory(&self.store, timeline, self.remote.clone());
         let current = manifests.current(self.generation).await;
         !matches!(current, Err(ManifestError::Superseded { .. }))
     }
@@ -227,7 +223,17 @@ impl LayerStore {
     }
 
     fn object(&self, id: LayerId) -> String {
-        format!("{}/{id}", self.remote)
+        format!("{}/{}/{id}", self.remote, paths::LAYERS)
+    }
+
+    /// The prefix of the layers' objects.
+    fn objects(&self) -> String {
+        format!("{}/{}", self.remote, paths::LAYERS)
+    }
+
+    /// The object that lists the recently read layers.
+    fn recent_object(&self) -> String {
+        format!("{}/{}", self.remote, paths::RECENT)
     }
 
     pub(crate) fn failed(&self, id: LayerId) -> impl Fn(io::Error) -> LayerStoreError + use<> {
@@ -449,13 +455,13 @@ impl LayerStore {
     /// # Errors
     /// Those of object storage, or there is no such list.
     pub async fn recent(&self) -> Result<Vec<LayerId>, BlobError> {
-        let bytes = self.store.get(&self.recent).await?;
+        let bytes = self.store.get(&self.recent_object()).await?;
         let (crc, json) = bytes.split_at_checked(9).unwrap_or_default();
         let known = match crc == format!("{:08x}\n", crc32c::crc32c(json)).as_bytes() {
             true => serde_json::from_slice(json).ok(),
             false => None,
         };
-        known.ok_or_else(|| BlobError::NotFound(format!("{}, whole,", self.recent)))
+        known.ok_or_else(|| BlobError::NotFound(format!("{}, whole,", self.recent_object())))
     }
 
     /// Stores names of layers, as advice to who opens the timeline next.
@@ -466,7 +472,7 @@ impl LayerStore {
         let json = serde_json::to_vec(ids).unwrap_or_default();
         let mut bytes = format!("{:08x}\n", crc32c::crc32c(&json)).into_bytes();
         bytes.extend_from_slice(&json);
-        self.store.put(&self.recent, bytes.into()).await
+        self.store.put(&self.recent_object(), bytes.into()).await
     }
 
     /// Deletes local files. Whoever reads one goes on.

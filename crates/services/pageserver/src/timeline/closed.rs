@@ -1,16 +1,20 @@
 //! What remains in memory of a timeline that is *closed*, and how it is opened from that again.
 //!
 //! Only a timeline that has stored everything is closed. It continues with the same claim, history and layer numbers, so
-//! neither step makes a request to object storage, unless a metadata layer was evicted meanwhile.
+//! opening it needs nothing from object storage but evicted metadata layers.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, MutexGuard, PoisonError, Weak};
 
 use futures::FutureExt;
+use lakebed_layer::{LayerId, LayerMap};
 use tokio::time::Instant;
 
 use super::claim::ClaimState;
 use super::history::History;
+use super::layer_set::layer_store;
 use super::manifests::{ClosedManifests, ManifestWriter};
+use super::warm_up::Prefetch;
 use super::{Identity, Storage, Timeline, TimelineError};
 use crate::metrics::Tally;
 use crate::storage::layer_handle::LayerHandle;
@@ -23,6 +27,9 @@ use crate::storage::manifest_copy::ManifestCopy;
 pub(crate) struct Chores {
     /// Compaction has found nothing to do since it last woke.
     pub is_compacted: bool,
+    pub prefetch: Prefetch,
+    /// A layer was read since the list of such layers was stored.
+    pub is_read: bool,
     pub sweep_at: Option<Instant>,
     /// When an unclaimed timeline that holds archived WAL is claimed.
     pub claim_at: Option<Instant>,
@@ -33,7 +40,7 @@ pub(crate) struct ClosedTimeline {
     pub identity: Identity,
     pub parent: Option<Parent>,
     /// The layers on local disk, which still count towards its budget and can be evicted.
-    pub local_layers: Box<[Arc<LayerHandle>]>,
+    handles: Box<[Arc<LayerHandle>]>,
     pub plaintext_objects: u64,
     manifests: ClosedManifests,
     history: History,
@@ -54,6 +61,15 @@ impl ClosedTimeline {
         &self.history
     }
 
+    pub fn layer_map(&self) -> Arc<LayerMap> {
+        self.manifests.newest().map
+    }
+
+    pub fn local_layers(&self) -> BTreeSet<LayerId> {
+        let local = self.handles.iter().filter(|handle| handle.is_local());
+        local.map(|handle| handle.desc.id).collect()
+    }
+
     /// Loads the catalogue again. It stores nothing, so the result may be dropped.
     pub async fn open(
         &self,
@@ -64,6 +80,16 @@ impl ClosedTimeline {
         let parent = parent.zip(self.parent.map(|parent| parent.lsn));
         assert_eq!(parent.is_some(), self.parent.is_some(), "a branch has its parent");
         let (manifests, map) = ManifestWriter::reopen(&self.identity, &storage.store, &self.manifests, copy)?;
+        // Not from the manifests' sequence number: a restart may claim one that a failed commit has used.
+        let new_files = || {
+            layer_store(
+                &self.identity,
+                &storage,
+                manifests.place(),
+                self.next_layer_number,
+            )
+        };
+        let files = self.files.upgrade().unwrap_or_else(new_files);
         let timeline = Timeline::assemble(
             self.identity.clone(),
             parent,
@@ -71,11 +97,9 @@ impl ClosedTimeline {
             manifests,
             self.history.clone(),
             None,
-            self.files.upgrade(),
+            Some(files.clone()),
         );
-        let files = timeline.layers.files();
-        files.continue_at(self.next_layer_number);
-        timeline.layers.load(map, &self.local_layers).await?;
+        timeline.layers.load(map, &self.handles).await?;
         // Loading is no read, after which the list of recently read layers would be stored again.
         if timeline.forget_data_keys() {
             files.layer_opened().now_or_never();
@@ -106,8 +130,10 @@ impl Timeline {
 
     /// Whether it has stored everything, and has no lease and no work in progress.
     pub(crate) fn is_at_rest(&self) -> bool {
-        let is_compacted = self.chores().is_compacted;
-        is_compacted
+        let chores = *self.chores();
+        chores.is_compacted
+            && chores.prefetch != Prefetch::Now
+            && !chores.is_read
             && self.next_chore().is_none_or(|at| at > Instant::now())
             && !self.claim().is_awaited()
             && self.writer.is_flushed(self.disk_consistent())
@@ -126,18 +152,24 @@ impl Timeline {
         if !self.is_at_rest() || handles.iter().any(|it| it.is_downloading()) || !self.forget_data_keys() {
             return false;
         }
+        // These have come since its tasks were stopped.
+        if self.common.compaction_due.notified().now_or_never().is_some() || self.layers.is_sweep_due() {
+            return false;
+        }
         let Some(closed_manifests) = manifests.close() else {
             return false;
         };
+        // Even a dead reference keeps memory, and without layers there was no compaction.
+        let files = (!handles.is_empty()).then(|| self.layers.weak_files());
         let closed = ClosedTimeline {
             identity: self.identity.clone(),
             parent: manifests.header().parent,
-            local_layers: handles.into_iter().filter(|handle| handle.is_local()).collect(),
+            handles: handles.into_iter().filter(|handle| handle.is_local()).collect(),
             plaintext_objects: self.encryptor.plaintext_objects(),
             manifests: closed_manifests,
             history: self.retention.read().clone(),
             chores: *self.chores(),
-            files: self.layers.weak_files(),
+            files: files.unwrap_or_default(),
             next_layer_number: self.layers.files().next_number(),
             tally: self.tally.get().cloned(),
         };

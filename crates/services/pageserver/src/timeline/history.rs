@@ -356,10 +356,10 @@ impl Retention {
         let comes_into_force = self.common.layers().map.is_of_split();
         let quiet_until = Instant::now() + self.common.thresholds.lease;
         let mut history = self.write();
-        if comes_into_force && !history.allowed.horizon.is_valid() {
-            history.quiet_until = history.quiet_until.max(Some(quiet_until));
-        }
         if history.allowed != kept {
+            if comes_into_force && !history.allowed.horizon.is_valid() {
+                history.quiet_until = history.quiet_until.max(Some(quiet_until));
+            }
             history.allowed = kept;
             drop(history);
             self.common.compaction_due.notify_one();

@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::{StreamExt, TryStreamExt};
+use futures::{FutureExt, StreamExt, TryStreamExt};
 use lakebed_layer::format::{Codec, LayerWriter};
 use lakebed_layer::{
     Base, Durable, Edit, LayerDesc, LayerId, LayerKind, LayerMap, MapError, ReadPoints, Revision,
@@ -21,11 +21,12 @@ use tokio::sync::{Mutex, MutexGuard, Notify, OwnedMutexGuard, watch};
 use super::claim::{Claim, ClaimState};
 use super::history::Retention;
 use super::manifests::{Header, ManifestWriter};
-use super::{Common, Layers, Link, METADATA_LAYERS_AT_ONCE, State, Storage, TimelineError};
+use super::{Common, Identity, Layers, Link, METADATA_LAYERS_AT_ONCE, State, Storage, TimelineError};
 use crate::catalogue::{Catalogue, Encoded};
 use crate::clock::unix_micros;
 use crate::storage::layer_handle::LayerHandle;
 use crate::storage::layer_store::{LayerSink, LayerStore, LayerStoreError};
+use crate::storage::manifest::Place;
 
 /// While compaction is busy, sweeps and whole manifests follow this many times within `rewind_s`.
 const REWIND_STEPS: u64 = 8;
@@ -72,6 +73,22 @@ impl Drop for Staged {
     }
 }
 
+pub(super) fn layer_store(
+    identity: &Identity,
+    storage: &Storage,
+    place: &Place,
+    first_number: u64,
+) -> Arc<LayerStore> {
+    let local = (storage.directory.clone(), storage.disk.clone());
+    let numbers = (identity.generation, first_number);
+    Arc::new(LayerStore::new(
+        local,
+        storage.store.clone(),
+        place.directory(),
+        numbers,
+    ))
+}
+
 /// Writes, commits and deletes layers.
 #[derive(Debug)]
 pub(super) struct LayerSet {
@@ -94,12 +111,18 @@ impl LayerSet {
         storage: Storage,
         files: Option<Arc<LayerStore>>,
     ) -> Arc<Self> {
-        let (local, remote) = ((storage.directory, storage.disk), manifests.place().directory());
-        let numbers = (common.identity.generation, manifests.first_layer_number());
+        let new_files = || {
+            layer_store(
+                &common.identity,
+                &storage,
+                manifests.place(),
+                manifests.first_layer_number(),
+            )
+        };
         Arc::new(LayerSet {
             common: common.clone(),
             retention: retention.clone(),
-            files: files.unwrap_or_else(|| Arc::new(LayerStore::new(local, storage.store, remote, numbers))),
+            files: files.unwrap_or_else(new_files),
             disk_consistent: watch::Sender::new(manifests.header().disk_consistent),
             claim: manifests.shared_claim(),
             manifests: Arc::new(Mutex::new(manifests)),
@@ -505,6 +528,12 @@ impl LayerSet {
 
     pub async fn manifest_superseded(&self) {
         self.sweep_due.notified().await;
+    }
+
+    /// Whether [`LayerSet::manifest_superseded`] would return at once.
+    pub fn is_sweep_due(&self) -> bool {
+        let due = self.sweep_due.notified().now_or_never();
+        due.inspect(|()| self.sweep_due.notify_one()).is_some()
     }
 
     fn rewind(&self) -> Duration {

@@ -77,6 +77,15 @@ pub(super) struct ClosedManifests {
     stored_at: Instant,
 }
 
+impl ClosedManifests {
+    pub fn newest(&self) -> Manifest {
+        match manifest::parse("the manifest of a closed timeline", &self.newest) {
+            Ok(Object::Whole(manifest)) => *manifest,
+            _ => unreachable!("this process has encoded a whole manifest"),
+        }
+    }
+}
+
 impl ManifestWriter {
     /// For a timeline without a manifest.
     pub fn new(identity: &Identity, store: &BlobStore, parent: Option<Parent>) -> Self {
@@ -167,9 +176,7 @@ impl ManifestWriter {
         closed: &ClosedManifests,
         copy: ManifestCopy,
     ) -> Result<(Self, Arc<LayerMap>), ManifestError> {
-        let Object::Whole(manifest) = manifest::parse("a closed timeline's manifest", &closed.newest)? else {
-            unreachable!("a whole manifest was encoded");
-        };
+        let manifest = closed.newest();
         let mut writer = ManifestWriter {
             sequence: closed.sequence,
             first_stored: closed.first_stored,

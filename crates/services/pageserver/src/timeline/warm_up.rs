@@ -37,46 +37,35 @@ const LAST_WORD: Duration = Duration::from_secs(3);
 const PATIENCE: Duration = Duration::from_secs(600);
 
 /// When the layers that were read before a timeline was opened are fetched.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Prefetch {
     Now,
     /// This node had the timeline last, so most of them are local.
     AtFirstUse,
-    Never,
-}
-
-impl Prefetch {
-    /// For tasks that start again. A claimed timeline has had its turn.
-    pub fn after_pause(timeline: &Timeline) -> Prefetch {
-        match timeline.claim().is_pending() {
-            true => Prefetch::AtFirstUse,
-            false => Prefetch::Never,
-        }
-    }
+    #[default]
+    Done,
 }
 
 /// Warms a timeline up, then records which layers are read and closes their files when none was read for `idle`. Runs
 /// until stopped.
-pub(crate) async fn run(
-    timeline: Arc<Timeline>,
-    prefetch: Prefetch,
-    idle: Duration,
-    stop: CancellationToken,
-) {
-    if prefetch == Prefetch::AtFirstUse
-        && stop
+pub(crate) async fn run(timeline: Arc<Timeline>, idle: Duration, stop: CancellationToken) {
+    let prefetch = timeline.chores().prefetch;
+    if prefetch == Prefetch::AtFirstUse {
+        if stop
             .run_until_cancelled(first_use(&timeline, idle))
             .await
             .is_none()
-    {
-        return;
+        {
+            return;
+        }
+        timeline.chores().prefetch = Prefetch::Now;
     }
     let identity = &timeline.identity;
     // Whether the stored list has every read.
     let mut is_current = true;
     let work = async {
         let span = || tracing::info_span!("warm up", tenant = %identity.tenant, timeline = %identity.timeline, shard = %identity.shard);
-        if prefetch != Prefetch::Never && !timeline.handles().is_empty() {
+        if prefetch != Prefetch::Done && !timeline.handles().is_empty() {
             is_current = false;
             // The futures are boxed, so that an idle timeline's task stays small.
             let warmed = Box::pin(timeline.warm_up().instrument(span())).await;
@@ -84,9 +73,12 @@ pub(crate) async fn run(
                 tracing::info!(parent: span(), warmed, "prefetched the layers that were in use before startup");
             }
         }
+        timeline.chores().prefetch = Prefetch::Done;
         let mut stored = Vec::new();
         loop {
+            timeline.chores().is_read = false;
             timeline.layers.files().layer_opened().await;
+            timeline.chores().is_read = true;
             is_current = false;
             loop {
                 let since = timeline.layers.files().disk().tick();

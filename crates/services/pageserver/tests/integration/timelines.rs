@@ -18,4 +18,4 @@ mod segments;
 mod small_disk;
 mod table_memory;
 pub mod takeover;
-mod toy;
+pub mod toy;

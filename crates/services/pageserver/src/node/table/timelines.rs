@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
+use lakebed_crypto::Keyring;
 use lakebed_layer::ImagePolicy;
 use lakebed_types::{Generation, ShardIdentity, TenantId, TimelineId};
 
 use super::{Shard, ShardTable, Shards, of_tenant, owned, shrink};
 use crate::node::running::Running;
-use crate::node::{Attached, Attachment, Closed, NodeError, ShardKey, TimelineSpec};
+use crate::node::{Attached, Attachment, Closed, NodeError, ShardKey, TimelineSpec, closed};
 use crate::timeline::{Identity, Timeline};
 
 /// Dropping it ends the closed timeline's task, and wakes the requests that wait for it.
@@ -71,6 +72,23 @@ impl ShardTable {
                 Err(NodeError::Opening(id))
             }
         }
+    }
+
+    /// Waits for a closed timeline to open.
+    pub async fn opened(
+        &self,
+        key: ShardKey,
+        id: TimelineId,
+        keyring: &Keyring,
+    ) -> Result<Arc<Timeline>, NodeError> {
+        closed::opened(|| async {
+            let found = self.find(key, id)?;
+            if let Attached::Closed(_) = found {
+                keyring.check(key.0)?;
+            }
+            Ok(found)
+        })
+        .await
     }
 
     /// Whether the timeline is open or closed.
@@ -146,7 +164,7 @@ impl ShardTable {
         if let Some(entry) = shard.closed.get_mut(&spec.timeline) {
             if *entry.spec != *spec {
                 TimelineSpec::clone_from(&mut entry.spec, spec);
-                entry.closed.want();
+                entry.closed.change();
             }
             return true;
         }
@@ -154,7 +172,7 @@ impl ShardTable {
             return false;
         };
         if running.spec != *spec {
-            running.usage.note();
+            running.usage.lend();
         }
         running.spec.parent = spec.parent;
         if running.spec.kept != spec.kept {
@@ -212,7 +230,9 @@ impl ShardTable {
         let shard = holder(&mut shards, &Attached::Closed(closed.clone()))?;
         let entry = shard.closed.remove(&closed.timeline.identity.timeline)?;
         let running = open(TimelineSpec::clone(&entry.spec));
-        running.usage.note();
+        if closed.is_wanted() {
+            running.usage.note();
+        }
         self.insert_into(shard, running.clone());
         Some(running)
     }

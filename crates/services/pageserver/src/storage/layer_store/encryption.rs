@@ -118,7 +118,7 @@ impl LayerStore {
 
     /// Deletes the layers' partial uploads, in which a crash may have left plaintext. A running upload fails.
     pub(crate) async fn abort_uploads(&self) -> Result<(), BlobError> {
-        for upload in PartialUpload::list(&self.store, &self.remote).await? {
+        for upload in PartialUpload::list(&self.store, &self.objects()).await? {
             upload.abort(&self.store).await?;
         }
         Ok(())
@@ -127,7 +127,7 @@ impl LayerStore {
     /// The plaintext layers in object storage, with their sizes. This includes those that `map` does not name.
     pub(crate) async fn plaintext_objects(&self, map: &LayerMap) -> Result<Vec<(LayerId, u64)>, BlobError> {
         let mut found = Vec::new();
-        for listed in self.store.list_objects(&self.remote).await? {
+        for listed in self.store.list_objects(&self.objects()).await? {
             let Some(id) = listed.path.rsplit('/').next().and_then(|name| name.parse().ok()) else {
                 continue;
             };

@@ -43,6 +43,7 @@ pub struct World {
     pub timelines: Vec<TimelineSpec>,
     /// Its nodes close the timelines that are idle for a second, beyond this many.
     pub open_idle: Option<usize>,
+    pub lease_s: u64,
 }
 
 impl World {
@@ -53,6 +54,7 @@ impl World {
             objects: Arc::default(),
             timelines: vec![spec(id(0), None, CLUSTER)],
             open_idle: None,
+            lease_s: 900,
         };
         for (number, parent) in (1..).zip(parents) {
             let at = Parent {
@@ -61,18 +63,22 @@ impl World {
             };
             world.timelines.push(spec(id(number), Some(at), CLUSTER));
         }
+        world.store_root(id(0)).await;
+        world
+    }
+
+    pub async fn store_root(&self, timeline: TimelineId) {
         let identity = Identity {
             tenant: TENANT,
-            timeline: id(0),
+            timeline,
             shard: shard(),
             generation: Generation(1),
             cluster: CLUSTER,
             start: START,
             consistent: START,
         };
-        let root = Timeline::create(identity, None, storage(world.home.path(), &world.store()));
+        let root = Timeline::create(identity, None, storage(self.home.path(), &self.store()));
         root.flush().await.unwrap();
-        world
     }
 
     pub fn store(&self) -> BlobStore {
@@ -84,6 +90,7 @@ impl World {
         std::fs::create_dir_all(&directory).unwrap();
         let config = PageserverConfig {
             rewind_s: 0,
+            lease_s: self.lease_s,
             idle_s: if self.open_idle.is_some() { 1 } else { 30 },
             ..config(&directory)
         };
@@ -96,6 +103,8 @@ impl World {
             CancellationToken::new(),
         );
         if let Some(limit) = self.open_idle {
+            // It advances the clock by which unread layers are closed.
+            node.keep_disk_within_bounds();
             node.close_idle_timelines(limit);
         }
         node
@@ -222,19 +231,8 @@ async fn an_unclaimed_timeline_expires_its_history() {
     let end = write(&first, 0, "file").await.unwrap();
     first.stop().await;
     world.timelines[0].kept.horizon = end;
-    let config = PageserverConfig {
-        lease_s: 0,
-        ..first.config.clone()
-    };
-    let metrics = Metrics::register(&mut Registry::default());
-    let next = Node::new(
-        config,
-        Managers::default(),
-        world.store(),
-        metrics,
-        CancellationToken::new(),
-    );
-    world.attach(&next, 2).await;
+    world.lease_s = 0;
+    let _next = world.owner(1, 2).await;
     tokio::time::sleep(HOURS).await;
     let place = Place::new(&world.store(), TENANT, shard(), id(0));
     assert_eq!(place.latest(Generation(2)).await.unwrap().unwrap().horizon, end);

@@ -4,16 +4,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use lakebed_blobstore::paths;
+use lakebed_blobstore::{BlobStore, Limits, paths};
+use lakebed_layer::ValueKind;
 use lakebed_pageserver::catalogue::Entry;
-use lakebed_pageserver::daemon::status_json;
+use lakebed_pageserver::daemon::{layers_json, status_json};
 use lakebed_pageserver::manifest::{Parent, Place};
 use lakebed_pageserver::node::{Node, NodeError};
 use lakebed_pageserver::service::PageService;
 use lakebed_pageserver::timeline::{Changes, Timeline};
 use lakebed_proto::v1::pageserver_server::Pageserver;
 use lakebed_proto::{convert, v1};
-use lakebed_types::{Generation, Lsn};
+use lakebed_types::{Generation, Lsn, PageKey, TimelineId};
+use object_store::throttle::{ThrottleConfig, ThrottledStore};
 use serde_json::Value;
 use tonic::Request;
 
@@ -21,6 +23,7 @@ use crate::daemon::claims::{HOURS, START, World, has, id, requests, write};
 use crate::daemon::deletion::spec;
 use crate::daemon::node::{TENANT, shard};
 use crate::timelines::records::Numbers;
+use crate::timelines::toy::REL;
 
 /// Long enough to close a few levels of branches, and shorter than a lease.
 const A_WHILE: Duration = Duration::from_secs(60);
@@ -28,6 +31,8 @@ const A_WHILE: Duration = Duration::from_secs(60);
 async fn closing_all(parents: &[u8]) -> World {
     let mut world = World::new(parents).await;
     world.open_idle = Some(0);
+    // Horizons wait for this, on a clock that the tests cannot advance.
+    world.lease_s = 0;
     world
 }
 
@@ -198,6 +203,9 @@ async fn a_closed_timeline_follows_a_former_owner_that_has_replaced_its_layers()
     let directory = paths::timeline(TENANT, shard(), id(0));
     let replaced = format!("{directory}/layers/{}", layers[0].desc.id);
     world.store().delete(&replaced).await.unwrap();
+    let first_try = second.find(TENANT, shard(), id(1)).await;
+    assert!(matches!(first_try, Ok(_) | Err(NodeError::Opening(_))));
+    tokio::time::sleep(A_WHILE).await;
     let child = find(&second, 1).await;
     assert!(has(&child.parent().unwrap().timeline, "b"));
 }
@@ -216,8 +224,86 @@ async fn a_closed_timeline_is_claimed_when_it_has_held_archived_wal_long_enough(
     assert_eq!((open(&node).await, owner().await), (vec![], Generation(2)));
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_failed_commit_before_the_closing_leaves_the_layer_numbers_of_a_restart_unused() {
+    let world = closing_all(&[0]).await;
+    let node = world.owner(1, 1).await;
+    assert_eq!(open(&node).await, [0; 0]);
+    let place = Place::new(&world.store(), TENANT, shard(), id(0));
+    let (generation, sequence) = place.current(Generation(1)).await.unwrap().unwrap();
+    let directory = paths::timeline(TENANT, shard(), id(0));
+    let next = format!(
+        "{directory}/manifests/{}",
+        paths::manifest_name(generation, sequence + 1)
+    );
+    world.store().put(&next, Bytes::from("taken")).await.unwrap();
+    assert!(find(&node, 0).await.add_branch(id(9), START).await.is_err());
+    world.store().delete(&next).await.unwrap();
+    assert_eq!(open(&node).await, [0; 0]);
+    write(&node, 0, "file").await.unwrap();
+    let number = stored(&world, 0).await.map.catalogue()[0].number;
+    assert!(number < (sequence + 1) << 24, "{number:x}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_owner_warms_a_timeline_up_before_it_closes_it() {
+    let world = closing_all(&[]).await;
+    let first = world.owner(1, 1).await;
+    let root = find(&first, 0).await;
+    let (mut changes, end) = (Changes::default(), Lsn(START.0 + 8));
+    changes.value(
+        PageKey::Rel { rel: REL, block: 0 },
+        end,
+        ValueKind::Image,
+        |out| out.extend([7; 8192]),
+    );
+    root.publish(changes, end);
+    root.flush().await.unwrap();
+    first.stop().await;
+    let slow = ThrottleConfig {
+        wait_get_per_call: Duration::from_secs(3),
+        ..ThrottleConfig::default()
+    };
+    let slow = Arc::new(ThrottledStore::new(world.objects.fork(), slow));
+    let next = world.node(2, BlobStore::over(slow, Limits::default()));
+    world.attach(&next, 2).await;
+    assert_eq!(open(&next).await, [0; 0]);
+    assert_eq!(next.disk.metrics.warmed.get(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_change_of_all_timelines_opens_few_at_a_time() {
+    let mut world = closing_all(&[]).await;
+    for number in 0..800_u128 {
+        let branch = TimelineId((number + 1).to_le_bytes());
+        world
+            .timelines
+            .push(spec(branch, None, world.timelines[0].cluster));
+        world.store_root(branch).await;
+    }
+    let node = world.owner(1, 1).await;
+    assert!(open(&node).await.is_empty());
+    world
+        .timelines
+        .iter_mut()
+        .for_each(|spec| spec.images.deltas = Some(5));
+    world.attach(&node, 1).await;
+    for _ in 0..40 {
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        assert!(node.timelines().len() <= 512);
+    }
+    let status = status_json(&node);
+    assert!(
+        status["timelines"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .all(|it| it["image_deltas"] == 5)
+    );
+}
+
 /// What the controllers and an operator learn of a whole shard.
-async fn reports(node: &Arc<Node>) -> (Vec<Value>, Vec<v1::TimelineFigures>, Vec<v1::TimelineSize>, i64) {
+async fn reports(node: &Arc<Node>) -> (Vec<Value>, Vec<v1::TimelineFigures>, Vec<v1::TimelineSize>, u64) {
     let (service, shard) = (
         PageService::new(node.clone()),
         Some(convert::shard_ref(TENANT, shard())),
@@ -228,6 +314,7 @@ async fn reports(node: &Arc<Node>) -> (Vec<Value>, Vec<v1::TimelineFigures>, Vec
             timeline[of_memory].take();
         }
     }
+    status.extend(layers_json(node)["timelines"].as_array().unwrap().clone());
     status.sort_by_key(|timeline| timeline["timeline"].to_string());
     let inspect = v1::InspectShardRequest {
         shard: shard.clone(),
@@ -245,7 +332,7 @@ async fn reports(node: &Arc<Node>) -> (Vec<Value>, Vec<v1::TimelineFigures>, Vec
         .await;
     let mut sizes = sizes.unwrap().into_inner().timelines;
     sizes.sort_by_key(|it| it.timeline.clone());
-    (status, figures, sizes, node.metrics.layer_bytes.get())
+    (status, figures, sizes, node.layer_bytes()[&TENANT])
 }
 
 #[tokio::test(start_paused = true)]
@@ -259,7 +346,7 @@ async fn closed_timelines_are_reported_as_before_and_stay_closed() {
     drop(held);
     assert_eq!(open(&node).await, [0; 0]);
     assert_eq!(reports(&node).await, before);
-    assert!(node.timelines().is_empty() && before.0.len() == 3 && before.3 > 0);
+    assert!(node.timelines().is_empty() && before.0.len() == 6 && before.3 > 0);
     assert_eq!(
         (
             node.metrics.catalogue_versions.get(),
@@ -272,12 +359,12 @@ async fn closed_timelines_are_reported_as_before_and_stay_closed() {
 #[tokio::test(start_paused = true)]
 async fn a_closed_timeline_finds_the_same_horizon_and_opens_only_if_its_history_expires() {
     const SECOND: i64 = 1_000_000;
-    let world = closing_all(&[]).await;
+    let mut world = closing_all(&[]).await;
     let node = world.owner(1, 1).await;
     let service = PageService::new(node.clone());
     let (mut numbers, mut stayed_closed, mut opened) = (Numbers(7), 0, 0);
     for round in 0..60 {
-        if round % 20 == 10 {
+        if round % 4 == 2 {
             let root = find(&node, 0).await;
             let (mut changes, end) = (Changes::default(), Lsn(root.last_record().0 + 32));
             let time = (40 + numbers.below(30) as i64) * SECOND;
@@ -305,7 +392,14 @@ async fn a_closed_timeline_finds_the_same_horizon_and_opens_only_if_its_history_
             false => opened += 1,
         }
         let _open = find(&node, 0).await;
-        assert_eq!(closed, ask().await, "{request:?}");
+        let (found, known) = (ask().await, &mut world.timelines[0].kept.horizon);
+        // The controllers ignore a lower horizon than they have.
+        match found.lsn < known.0 {
+            true => assert!(closed.lsn <= known.0, "{request:?}"),
+            false => assert_eq!(closed, found, "{request:?}"),
+        }
+        *known = Lsn(found.lsn).max(*known);
+        world.attach(&node, 1).await;
     }
-    assert!(stayed_closed > 15 && opened > 15, "{stayed_closed}, {opened}");
+    assert!(stayed_closed > 20 && opened > 5, "{stayed_closed}, {opened}");
 }

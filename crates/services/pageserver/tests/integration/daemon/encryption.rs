@@ -324,6 +324,7 @@ async fn an_existing_tenant_is_encrypted_in_the_background() {
 async fn closed_timelines_are_encrypted_too() {
     let world = World::new();
     let node = world.tenant().await.node;
+    node.keep_disk_within_bounds();
     node.close_idle_timelines(0);
     wait_until("both timelines to close", || node.timelines().is_empty());
     world.encrypt(false);
