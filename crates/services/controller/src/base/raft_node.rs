@@ -373,7 +373,7 @@ impl RaftNode {
         let _ = self.inputs.try_send(Input::HandOver(Some(successor)));
     }
 
-    /// How many turns the driver has made, at least one a tick, and the leader that it knows.
+    /// A count that rises with each tick and each applied entry, and the leader that the driver knows.
     pub(crate) fn progress(&self) -> (u64, u64) {
         let published = self.published.upgrade().unwrap_or_default();
         (

@@ -35,6 +35,8 @@ const MAX_INPUTS_A_TURN: usize = 256;
 const MAX_MESSAGE_BYTES: u64 = 1 << 20;
 
 const HEARTBEAT_TICKS: usize = 2;
+/// A log that took longer to apply is replaced, because a restart applies it again: five seconds by default.
+const REPLAY_TICKS: u32 = 50;
 /// How long the snapshot of a large state keeps a dropped key: ten minutes by default.
 const KEY_TICKS: u32 = 6000;
 
@@ -84,6 +86,9 @@ pub(super) struct Driver {
     needs_snapshot: bool,
     /// When the snapshot is replaced because it may have dropped keys.
     keys_expire: Option<Instant>,
+    /// The time that applying the log has taken, and that the last snapshot took.
+    replay_time: Duration,
+    snapshot_time: Duration,
     applied: u64,
     /// Tells this process's proposals and reads from those of former ones.
     session: u64,
@@ -133,6 +138,8 @@ impl Driver {
             admitted: false,
             needs_snapshot: false,
             keys_expire: None,
+            replay_time: Duration::ZERO,
+            snapshot_time: Duration::ZERO,
             inputs,
             outgoing,
             machine,
@@ -468,7 +475,10 @@ impl Driver {
                             self.keys_expire
                                 .get_or_insert(Instant::now() + self.tick * KEY_TICKS);
                         }
-                        self.machine.apply(&decoded, entry.data.clone())
+                        let began = Instant::now();
+                        let result = self.machine.apply(&decoded, entry.data.clone());
+                        self.replay_time += began.elapsed();
+                        result
                     }
                 };
                 if let Err(rejection) = &result {
@@ -480,6 +490,8 @@ impl Driver {
                 }
             }
             self.applied = index;
+            // Replaying a long log takes one turn, and is no stall.
+            self.publish.turns.fetch_add(1, Ordering::Relaxed);
         }
         Ok(())
     }
@@ -497,14 +509,19 @@ impl Driver {
         let is_due = self.applied + 1 >= store.first_index()? + self.snapshot_every_entries
             && bytes >= log_allowance(store.last_snapshot().data.len()) as u64;
         let has_old_keys = self.keys_expire.is_some_and(|at| at <= Instant::now());
-        if !std::mem::take(&mut self.needs_snapshot) && !is_due && !has_old_keys {
+        // An entry visits all timelines of its tenant, so a short log can take long.
+        let is_slow = self.replay_time > (self.tick * REPLAY_TICKS).max(self.snapshot_time * 8);
+        if !std::mem::take(&mut self.needs_snapshot) && !is_due && !has_old_keys && !is_slow {
             return Ok(());
         }
+        let began = Instant::now();
         self.keys_expire = None;
         let conf = self.raw.raft.prs().conf().to_conf_state();
         let mut snapshot = store.make_snapshot(self.applied, conf, Vec::new())?;
         (_, snapshot.data) = self.machine.encode()?;
         self.raw.mut_store().install(snapshot)?;
+        self.replay_time = Duration::ZERO;
+        self.snapshot_time = began.elapsed();
         tracing::info!(
             index = self.applied,
             log_bytes = bytes,

@@ -48,6 +48,43 @@ async fn in_charge(node: &RaftNode) {
 }
 
 #[tokio::test]
+async fn replaying_the_log_counts_as_progress() {
+    let dir = tempfile::tempdir().unwrap();
+    let without_ticks = || {
+        let config = RaftConfig {
+            tick: Duration::from_secs(3600),
+            ..config(dir.path(), 1, &[1])
+        };
+        RaftNode::start(config, Box::new(|_| ())).unwrap()
+    };
+    let node = without_ticks();
+    in_charge(&node).await;
+    for n in 1..=30 {
+        node.propose(register(n), WAIT).await.unwrap();
+    }
+    drop(node);
+    let node = without_ticks();
+    in_charge(&node).await;
+    assert!(node.progress().0 >= 30, "{:?}", node.progress());
+}
+
+#[tokio::test]
+async fn a_log_that_is_slow_to_apply_is_replaced() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = RaftConfig {
+        // Any entry takes longer than fifty of these.
+        tick: Duration::from_nanos(1),
+        ..config(dir.path(), 1, &[1])
+    };
+    let node = RaftNode::start(config, Box::new(|_| ())).unwrap();
+    in_charge(&node).await;
+    node.propose(register(1), WAIT).await.unwrap();
+    drop(node);
+    let log = storage::DurableLog::open(dir.path(), &[1]).unwrap();
+    assert!(String::from_utf8_lossy(&log.last_snapshot().data).contains("h1:1"));
+}
+
+#[tokio::test]
 async fn what_was_applied_is_there_after_every_restart() {
     let dir = tempfile::tempdir().unwrap();
     for round in 1..=4u64 {
