@@ -21,7 +21,7 @@ pub(crate) struct Summary {
     inventory: Box<[u8]>,
     /// The horizon that the controllers have allowed, or else the start, and its time.
     pub horizon: (Lsn, i64),
-    /// Of the transactions that ended after that: the first LSN, and the earliest time.
+    /// See [`earliest_after`].
     pub after_horizon: Option<(Lsn, i64)>,
 }
 
@@ -44,7 +44,7 @@ impl Summary {
             figures: figures(timeline),
             inventory: inventory(timeline).encode_to_vec().into(),
             horizon,
-            after_horizon: timeline.catalogue(|catalogue| earliest_after(catalogue, horizon.0)),
+            after_horizon: timeline.catalogue(|catalogue| earliest_after(catalogue, horizon)),
         }
     }
 

@@ -42,9 +42,11 @@ pub(super) fn passed(catalogue: &Catalogue, window: Range<i64>, lsn: Lsn) -> Pas
     passed
 }
 
-/// The first LSN and the earliest time of the entries after `lsn`, which is not before the timeline's start.
-pub(crate) fn earliest_after(catalogue: &Catalogue, lsn: Lsn) -> Option<(Lsn, i64)> {
-    let later = catalogue.times.iter().copied().filter(|(end, _)| *end > lsn);
+/// The first LSN of the entries after `lsn`, which is not before the timeline's start, and the earliest time at which one of
+/// them can become the horizon. An entry with an earlier time than `since`, that of the present horizon, never does.
+pub(crate) fn earliest_after(catalogue: &Catalogue, (lsn, since): (Lsn, i64)) -> Option<(Lsn, i64)> {
+    let later = catalogue.times.iter().filter(|(end, _)| *end > lsn);
+    let later = later.map(|&(end, time)| (end, if time < since { i64::MAX } else { time }));
     later.reduce(|(first, earliest), (_, time)| (first, earliest.min(time)))
 }
 

@@ -77,6 +77,8 @@ async fn sweeps(node: &Node, timeline: &Arc<Timeline>) {
         let due = timeline.chores().sweep_at;
         tokio::select! {
             () = timeline.manifest_superseded() => {
+                // In case this task is stopped while it waits for the commit's lock.
+                timeline.chores().sweep_at.get_or_insert(Instant::now() + delay);
                 let soon = Instant::now().checked_add(timeline.sweep_interval().await.max(delay));
                 timeline.chores().sweep_at = due.into_iter().chain(soon).min();
             }

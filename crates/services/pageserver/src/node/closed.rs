@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use futures::future::OptionFuture;
+use futures::future::{OptionFuture, join};
 use lakebed_transport::Backoff;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -20,7 +20,7 @@ use crate::timeline::closed::ClosedTimeline;
 use crate::timeline::{Timeline, TimelineError};
 use crate::write::feed::closed::ClosedWatch;
 
-/// So many timelines open in two passes of [`super::closing`] for work that nothing waits for. It often concerns all at once.
+/// Limits the opens that no request waits for, which often concern all timelines. Each holds its permit for two [`PASS`]es.
 pub(super) const BACKGROUND_OPENS: usize = 256;
 /// Delay after a failure to open a timeline, at first and at most.
 const RETRY: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
@@ -135,19 +135,22 @@ async fn open_when_needed(node: Arc<Node>, closed: Arc<Closed>, watch: ClosedWat
         () = watch.needs_feed() => None,
         turn = background => Some(turn),
     };
-    Box::pin(async {
+    let open = async {
         closed
             .left
             .run_until_cancelled(open_with_retries(&node, &closed))
             .await;
         drop(watch);
-        if turn.is_some() {
+    };
+    // However long the open takes: one that waits for a key must not block those of other tenants.
+    let release = async {
+        if let Some(_turn) = turn {
             node.shutdown
                 .run_until_cancelled(tokio::time::sleep(2 * PASS))
                 .await;
         }
-    })
-    .await;
+    };
+    Box::pin(join(open, release)).await;
 }
 
 async fn open_with_retries(node: &Arc<Node>, closed: &Arc<Closed>) {

@@ -152,7 +152,7 @@ impl Timeline {
         if !self.is_at_rest() || handles.iter().any(|it| it.is_downloading()) || !self.forget_data_keys() {
             return false;
         }
-        // These have come since its tasks were stopped.
+        // Work has come since its tasks were stopped. They compact when they start, so only a sweep needs its notification.
         if self.common.compaction_due.notified().now_or_never().is_some() || self.layers.is_sweep_due() {
             return false;
         }

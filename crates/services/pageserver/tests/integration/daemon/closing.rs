@@ -376,7 +376,7 @@ async fn a_closed_timeline_finds_the_same_horizon_and_opens_only_if_its_history_
             timeline: Some(convert::timeline_ref(TENANT, id(0))),
             now_unix_micros: 100 * SECOND,
             window_seconds: Some(numbers.below(100)).filter(|_| numbers.below(4) > 0),
-            window_bytes: Some(numbers.below(100)).filter(|_| numbers.below(2) > 0),
+            window_bytes: Some(numbers.below(100)).filter(|_| round >= 30),
         };
         let ask = async || {
             service
@@ -391,7 +391,7 @@ async fn a_closed_timeline_finds_the_same_horizon_and_opens_only_if_its_history_
             true => stayed_closed += 1,
             false => opened += 1,
         }
-        let _open = find(&node, 0).await;
+        find(&node, 0).await;
         let (found, known) = (ask().await, &mut world.timelines[0].kept.horizon);
         // The controllers ignore a lower horizon than they have.
         match found.lsn < known.0 {
@@ -400,6 +400,10 @@ async fn a_closed_timeline_finds_the_same_horizon_and_opens_only_if_its_history_
         }
         *known = Lsn(found.lsn).max(*known);
         world.attach(&node, 1).await;
+        assert_eq!(open(&node).await, [0; 0]);
+        ask().await;
+        // By bytes, the horizon may be at a commit whose time is out of order.
+        assert!(node.timelines().is_empty() || round >= 30, "{request:?}");
     }
     assert!(stayed_closed > 20 && opened > 5, "{stayed_closed}, {opened}");
 }
