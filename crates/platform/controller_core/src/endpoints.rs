@@ -197,6 +197,14 @@ fn check_room(agents: &Agents, found: Located<'_>, agent: &Name, minimum: Resour
     }
 }
 
+/// Refuses to assign an endpoint to another agent that could not start it. The assignment would stop its compute.
+pub fn check_arrival(agents: &Agents, found: Located<'_>, agent: &Name) -> Result<(), Status> {
+    match found.endpoint.agent.as_ref() == Some(agent) {
+        true => Ok(()),
+        false => check_room(agents, found, agent, minimum(found)),
+    }
+}
+
 /// Whether a start on `agent` must wait for standbys to give up their room. That is logged first, because a later leader takes
 /// the room of a standby for free.
 pub fn awaits_room(agents: &mut Agents, found: Located<'_>, agent: &Name) -> bool {

@@ -321,6 +321,9 @@ mod tests {
         gap.gap = Some(String::new());
         assert!(!running.has_adopted(&host("72"), &stale));
         assert!(!running.has_adopted(&host("72"), &gap));
+        let mut closed = uses(&[ICU]);
+        closed.has_closed_database = true;
+        assert!(!running.has_adopted(&host("72"), &closed));
         running.is_unrecorded = true;
         assert!(!running.has_adopted(&host("72"), &uses(&[ICU])));
         running.is_unrecorded = false;

@@ -57,6 +57,7 @@ impl Platform {
         let transition = Transition::new(Some(&record), host);
         !self.is_unrecorded
             && uses.gap.is_none()
+            && !uses.has_closed_database
             && transition.is_harmless()
             && transition.to_rebuild(uses).is_empty()
     }

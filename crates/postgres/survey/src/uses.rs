@@ -34,6 +34,8 @@ pub struct Uses {
     pub obstacle: Option<String>,
     /// Why the branch may use more.
     pub gap: Option<String>,
+    /// A database was not read, because it allows no connections.
+    pub has_closed_database: bool,
     /// By database.
     pub collations: BTreeMap<String, Vec<Collation>>,
 }
@@ -81,9 +83,9 @@ impl Uses {
             );
         }
         for database in databases {
-            if (database.allows_connections || S::OPENS_ALL)
-                && let Err(error) = self.read_database(server, database.name).await
-            {
+            if !database.allows_connections && !S::OPENS_ALL {
+                self.has_closed_database = true;
+            } else if let Err(error) = self.read_database(server, database.name).await {
                 self.gap = Some(format!("{error:#}"));
             }
         }

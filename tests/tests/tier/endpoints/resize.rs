@@ -4,6 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use lakebed_pgtest::wait_until;
+use lakebed_proto::v1::controller_client::ControllerClient;
+use lakebed_proto::{connect, v1};
 
 use super::{Hosted, value};
 
@@ -86,6 +88,19 @@ fn limits_change_under_a_session_but_not_to_less_than_it_needs() {
     cluster.run(&["endpoint", "suspend", "acme-main", "--force"]);
 }
 
+/// What `compute start` has an agent ask for.
+#[tokio::main(flavor = "current_thread")]
+async fn claim_by_hand(cluster: &Hosted, endpoint: &str, agent: &str) -> Result<(), String> {
+    let request = v1::ClaimEndpointRequest {
+        name: endpoint.to_owned(),
+        agent: agent.to_owned(),
+        running: true,
+    };
+    let mut controller = ControllerClient::new(connect(&cluster.address("c1")).await.unwrap());
+    let claimed = controller.claim_endpoint(request).await;
+    claimed.map(drop).map_err(|status| status.message().to_owned())
+}
+
 #[test]
 fn an_endpoint_starts_only_where_its_minimum_fits() {
     let mut cluster = Hosted::start(&["a1"]);
@@ -107,6 +122,9 @@ fn an_endpoint_starts_only_where_its_minimum_fits() {
     cluster.wait_for_endpoint("acme-dev", "a start", |row| {
         row["state"] == "running" && row["agent"] == "a2"
     });
+    let refusal = claim_by_hand(&cluster, "acme-dev", "a1").unwrap_err();
+    assert!(refusal.contains("agent a1 has only"), "{refusal}");
+    assert_eq!(cluster.show("acme-dev")["agent"], "a2");
     assert!(cluster.update("acme-dev", &["--min-memory=none"])["min_memory_bytes"].is_null());
     // A killed agent would leave its control groups behind.
     cluster.0.stop("a2");

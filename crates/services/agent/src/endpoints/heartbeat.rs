@@ -18,13 +18,16 @@ use crate::lock;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The changes within this time share a heartbeat.
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
+/// It is this much longer for each running endpoint, because a heartbeat reports them all.
+const INTERVAL_PER_ENDPOINT: Duration = Duration::from_millis(10);
 const RETRY: Duration = Duration::from_millis(200);
 const SWEEP: Duration = Duration::from_secs(3600);
 
 /// Waits until the next heartbeat is due. Listings and drains go by the last one, so a change brings it forward.
-async fn pause(status_changed: &Notify) {
+async fn pause(status_changed: &Notify, endpoints: usize) {
+    let least = INTERVAL.min(MIN_INTERVAL + INTERVAL_PER_ENDPOINT.mul_f64(endpoints as f64));
     let changed = tokio::time::timeout(INTERVAL, status_changed.notified());
-    let _ = tokio::join!(changed, tokio::time::sleep(MIN_INTERVAL));
+    let _ = tokio::join!(changed, tokio::time::sleep(least));
 }
 
 impl Agent {
@@ -123,7 +126,7 @@ impl Agent {
             }
             match trouble {
                 Some(_) => tokio::time::sleep(RETRY).await,
-                None => pause(&self.status_changed).await,
+                None => pause(&self.status_changed, reported.len()).await,
             }
         }
     }
@@ -194,8 +197,12 @@ mod tests {
         status_changed.notify_one();
         for expected in [MIN_INTERVAL, INTERVAL] {
             let began = tokio::time::Instant::now();
-            pause(&status_changed).await;
+            pause(&status_changed, 0).await;
             assert_eq!(began.elapsed(), expected);
         }
+        status_changed.notify_one();
+        let began = tokio::time::Instant::now();
+        pause(&status_changed, 1000).await;
+        assert_eq!(began.elapsed(), INTERVAL, "a busy agent sends no early ones");
     }
 }

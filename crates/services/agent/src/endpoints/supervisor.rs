@@ -39,7 +39,7 @@ impl Origin {
         match status.code() {
             _ if self == Origin::Resume => true,
             Code::DataLoss | Code::ResourceExhausted => true,
-            // The agent has no room for the endpoint's minimum. `up` still starts, because lowering that needs a running tier.
+            // The controllers refuse, mostly for lack of room. `up` still starts, because lowering a minimum needs a running tier.
             Code::FailedPrecondition if self == Origin::Command => true,
             _ => Reason::of(status) == Reason::BranchNotReady,
         }

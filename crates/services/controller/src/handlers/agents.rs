@@ -117,6 +117,11 @@ pub async fn claim_endpoint(
     let log = Log::of(controller);
     let agent = wire::name(&request.agent)?;
     if request.running {
+        let arrival = log.look(|state| {
+            let found = controller.find_endpoint(state, &request.name)?;
+            endpoints::check_arrival(&controller.core().agents, found, &agent)
+        });
+        arrival.await?;
         assign_to(log, Views::of(controller), &request.name, &agent).await?;
     } else {
         leave_draining(controller, &request.name, &agent).await?;

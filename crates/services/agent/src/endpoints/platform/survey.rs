@@ -93,6 +93,10 @@ pub(super) async fn check(
 pub(super) async fn if_adopted(common: &Common, run: &Run) -> Option<Finding> {
     let platform = platform_of(run).await.ok()?;
     let host = successor(common, run, platform.major).await.ok()?;
+    // The catalogs can only add reasons for a restart.
+    if !platform.has_adopted(&host, &Uses::default()) {
+        return None;
+    }
     let (record, role) = (platform.record(), run.options().admin_role);
     let mut server = Connections::new(|database| run.monitor.open(&role, database));
     let uses = tokio::time::timeout(TIMEOUT, Box::pin(Uses::read(&mut server)))
