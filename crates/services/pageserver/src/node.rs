@@ -178,6 +178,8 @@ pub struct Node {
     pub(crate) sweeps: FairQueue,
     /// See [`closed::BACKGROUND_OPENS`].
     background_opens: Semaphore,
+    /// Whether a pass of [`closing`] is in progress.
+    is_closing: watch::Sender<bool>,
     /// Notified when the gauges of what is kept may be out of date.
     kept_news: Notify,
     tasks: TaskTracker,
@@ -254,6 +256,7 @@ impl Node {
             watches: Watches::default(),
             sweeps: FairQueue::new(SWEEPS),
             background_opens: Semaphore::new(closed::BACKGROUND_OPENS),
+            is_closing: watch::Sender::default(),
             kept_news: Notify::new(),
             tasks: TaskTracker::new(),
             shutdown,

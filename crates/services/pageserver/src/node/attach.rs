@@ -16,7 +16,7 @@ use super::open_queue::OpenQueue;
 use super::pending::Expected;
 use super::running::Running;
 use super::stored::Stored;
-use super::{Attachment, Node, NodeError, ShardKey, TimelineSpec, tenure, wait_for};
+use super::{Attachment, Node, NodeError, ShardKey, TimelineSpec, closing, tenure, wait_for};
 use crate::metrics::Tally;
 use crate::storage::manifest::inventory::Inventory;
 use crate::storage::manifest::{ManifestError, Parent, Place};
@@ -200,6 +200,10 @@ impl Opener<'_> {
                 .send_if_modified(|opening| opening.insert(spec.timeline));
             async move { (spec.timeline, self.open(spec, awaited, turn).await) }
         };
+        let background_turn = async || {
+            closing::catch_up(node).await;
+            node.disk.background_turn(Owner::of_tenant(key.0)).await
+        };
         let store = node.storage.store(self.generation);
         let (mut listing, mut patience) = (
             pin!(Inventory::list(&store, key)),
@@ -235,7 +239,7 @@ impl Opener<'_> {
                     requests_wait = false;
                     continue;
                 }
-                turn = node.disk.background_turn(Owner::of_tenant(key.0)), if may_begin => {
+                turn = background_turn(), if may_begin => {
                     opening.extend(queue.take().map(|spec| open(spec, Some(turn))));
                     continue;
                 }

@@ -10,7 +10,6 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::closing::PASS;
 use super::pending::OPEN_TIMEOUT;
 use super::running::Running;
 use super::{Attached, Node, NodeError, claims};
@@ -20,8 +19,10 @@ use crate::timeline::closed::ClosedTimeline;
 use crate::timeline::{Timeline, TimelineError};
 use crate::write::feed::closed::ClosedWatch;
 
-/// Limits the opens that no request waits for, which often concern all timelines. Each holds its permit for two [`PASS`]es.
+/// Limits the opens that no request waits for, which often concern all timelines. Each holds its permit for [`TURN`].
 pub(super) const BACKGROUND_OPENS: usize = 256;
+/// Long enough for a timeline without work to close again.
+const TURN: Duration = Duration::from_secs(2);
 /// Delay after a failure to open a timeline, at first and at most.
 const RETRY: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
 /// A request waits at most this often for its timeline to open.
@@ -67,7 +68,7 @@ impl Closed {
         self.wanted.notify_one();
     }
 
-    /// Whether a request waits for it, so that it must not close again at once.
+    /// Whether a request or new WAL waits for it, so that it must not close again at once.
     pub(super) fn is_wanted(&self) -> bool {
         self.is_wanted.load(Ordering::Relaxed)
     }
@@ -130,11 +131,14 @@ async fn open_when_needed(node: Arc<Node>, closed: Arc<Closed>, watch: ClosedWat
         Box::pin(node.background_opens.acquire()).await
     };
     let turn = tokio::select! {
-        () = closed.left.cancelled() => return,
-        () = closed.wanted.notified() => None,
-        () = watch.needs_feed() => None,
-        turn = background => Some(turn),
-    };
+           () = closed.left.cancelled() => return,
+           () = closed.wanted.notified() => None,
+           () = watch.needs_feed() => {
+    closed.want();
+    None
+    }
+           turn = background => Some(turn),
+       };
     let open = async {
         closed
             .left
@@ -145,9 +149,7 @@ async fn open_when_needed(node: Arc<Node>, closed: Arc<Closed>, watch: ClosedWat
     // However long the open takes: one that waits for a key must not block those of other tenants.
     let release = async {
         if let Some(_turn) = turn {
-            node.shutdown
-                .run_until_cancelled(tokio::time::sleep(2 * PASS))
-                .await;
+            node.shutdown.run_until_cancelled(tokio::time::sleep(TURN)).await;
         }
     };
     Box::pin(join(open, release)).await;

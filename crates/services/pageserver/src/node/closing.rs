@@ -12,29 +12,43 @@ use super::running::Running;
 use super::{Closed, Node, blocking};
 use crate::clock::sleep_until;
 
-/// The least time between two passes over the open timelines.
-pub(super) const PASS: Duration = Duration::from_secs(1);
+/// The pause after a pass over the open timelines is this many times as long as choosing among them took.
+const REST: u32 = 50;
+const PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 
 /// Keeps at most `limit` idle timelines open, besides the ancestors of open ones. Below that, it has no timer.
 pub(super) async fn run(node: Arc<Node>, limit: usize) {
     loop {
-        let mut due = None;
-        if node.table.open_count() > limit {
-            due = Some(Instant::now() + node.config.idle());
-            for running in least_recently_used(&node, limit) {
-                // It may have come into use while others were closed.
-                if is_idle(&node, &running, Instant::now()) && close(&node, running).await {
-                    // Its parent may be next.
-                    due = Some(Instant::now());
-                }
+        let began = Instant::now();
+        let is_over = node.table.open_count() > limit;
+        let mut due = is_over.then(|| began + node.config.idle());
+        let idle = match is_over {
+            true => least_recently_used(&node, limit),
+            false => Vec::new(),
+        };
+        let pause = (began.elapsed() * REST).clamp(PAUSE.0, PAUSE.1);
+        node.is_closing.send_replace(true);
+        for running in idle {
+            // It may have come into use while others were closed.
+            if is_idle(&node, &running, Instant::now()) && close(&node, running).await {
+                // Its parent may be next.
+                due = Some(began);
             }
         }
-        tokio::time::sleep(PASS).await;
+        node.is_closing.send_replace(false);
+        tokio::time::sleep(pause).await;
         tokio::select! {
             () = node.table.has_opened() => {}
             () = sleep_until(due) => {}
         }
     }
+}
+
+/// Waits for the end of a pass. Otherwise a node that starts would open its timelines faster than it closes them.
+pub(super) async fn catch_up(node: &Node) {
+    let mut is_closing = node.is_closing.subscribe();
+    // A pass can wait for object storage.
+    let _ = tokio::time::timeout(PAUSE.1, is_closing.wait_for(|is_closing| !is_closing)).await;
 }
 
 /// The idle timelines, but for the `limit` that were used last.

@@ -11,23 +11,35 @@ use crate::metrics::Metrics;
 use crate::storage::data_dir::Name;
 use crate::timeline::Timeline;
 
+/// So many unused timelines may wait for the periodic parking, or as many as are in use.
+const MAX_UNUSED: usize = 64;
+
 #[derive(Debug, Default)]
 pub(super) struct Table {
     pub all: BTreeMap<Name, Arc<Timeline>>,
     /// Has every timeline with a task or a fault.
     awake: BTreeSet<Name>,
+    /// How many are not parked, and how many of those the last parking has left.
+    unparked: usize,
+    in_use: usize,
 }
 
 impl Table {
     pub fn insert(&mut self, timeline: Arc<Timeline>) {
+        self.unparked += 1;
         self.awake.insert(timeline.name);
         self.all.insert(timeline.name, timeline);
     }
 
     pub fn get(&mut self, name: Name, metrics: &Metrics) -> Option<Arc<Timeline>> {
+        // After a start, background tasks visit thousands of timelines a second.
+        if self.unparked > 2 * self.in_use + MAX_UNUSED {
+            self.park_unused();
+        }
         let timeline = self.all.get_mut(&name)?;
         if let Some(timeline) = Arc::get_mut(timeline).filter(|timeline| timeline.is_parked()) {
             timeline.unpark(metrics);
+            self.unparked += 1;
             self.awake.insert(name);
         }
         Some(timeline.clone())
@@ -59,6 +71,8 @@ impl Table {
             timeline.park();
             has_task
         });
+        self.in_use = self.awake().filter(|timeline| !timeline.is_parked()).count();
+        self.unparked = self.in_use;
     }
 }
 
@@ -73,13 +87,32 @@ mod tests {
     use super::*;
     use crate::owner::Maintenance;
 
+    async fn open(home: &tempfile::TempDir) -> Arc<Safekeeper> {
+        let config = serde_json::json!({"data_dir": home.path(), "listen": "127.0.0.1:0", "node_id": 1});
+        let opened = Safekeeper::open(serde_json::from_value(config).unwrap());
+        opened.await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_visit_to_all_timelines_leaves_few_awake() {
+        let home = tempfile::tempdir().unwrap();
+        let safekeeper = open(&home).await;
+        for number in 0..150 {
+            let name = (TenantId([7; 16]), TimelineId([number; 16]));
+            safekeeper
+                .create(name, request(), Admission::default())
+                .await
+                .unwrap();
+            safekeeper.timeline(name).unwrap();
+        }
+        let is_unparked = |timeline: &&Timeline| !timeline.is_parked();
+        assert!(safekeeper.write().awake().filter(is_unparked).count() < 2 * MAX_UNUSED);
+    }
+
     #[tokio::test]
     async fn an_unused_timeline_has_no_task_and_loses_no_message() {
         let home = tempfile::tempdir().unwrap();
-        let config = serde_json::json!({"data_dir": home.path(), "listen": "127.0.0.1:0", "node_id": 1});
-        let safekeeper = Safekeeper::open(serde_json::from_value(config).unwrap())
-            .await
-            .unwrap();
+        let safekeeper = open(&home).await;
         let name = (TenantId([7; 16]), TimelineId([8; 16]));
         let awake = || {
             let mut table = safekeeper.write();
