@@ -356,9 +356,12 @@ impl Catalogue {
             let next = self.ask_below(lsn, |below, lsn| below.next_relation(after, lsn));
             next.flatten()
         };
-        // Those that were there and are gone now are passed by.
-        let mut inherited = std::iter::successors(below(after), |rel| below(Bound::Excluded(*rel)));
-        let inherited = inherited.find(|rel| self.size(*rel, lsn).is_some());
+        let is_dropped = |rel: &RelTag| self.sizes.get(rel).and_then(|sizes| sizes.at(lsn)) == Some(None);
+        // Not `successors`, which asks one step ahead, and so doubles the work at each level of branches.
+        let mut inherited = below(after);
+        while let Some(dropped) = inherited.filter(is_dropped) {
+            inherited = below(Bound::Excluded(dropped));
+        }
         own.map(|(rel, _)| *rel).into_iter().chain(inherited).min()
     }
 

@@ -68,6 +68,35 @@ fn a_branch_sees_what_was_there_and_what_it_did_itself() {
     }
 }
 
+/// Work that doubles at each level would never end.
+#[test]
+fn every_question_is_answered_through_hundreds_of_ancestors() {
+    let first = (1..=400).map(|relnode| (Lsn(1), Entry::Size(rel(5 + relnode % 2, relnode), 1)));
+    let mut flat = Vec::from_iter(first);
+    let mut deepest = Shared::new(of(&flat));
+    for level in 1..=300_u32 {
+        let lsn = Lsn(u64::from(level) + 1);
+        let mut branch = Catalogue::branch(deepest, Lsn(level.into()));
+        let own = [
+            (lsn, Entry::Dropped(rel(5 + level % 2, level))),
+            (lsn, Entry::Time(level.into())),
+        ];
+        branch.add_all(&own);
+        flat.extend(own);
+        deepest = Shared::new(branch);
+    }
+    let answers = |catalogue: &Catalogue| {
+        let places = catalogue.places(Lsn::MAX);
+        (
+            places,
+            catalogue.blocks(),
+            catalogue.lsn_at(150, 999),
+            all(catalogue, Lsn::MAX),
+        )
+    };
+    assert_eq!(deepest.ask(answers), answers(&of(&flat)));
+}
+
 #[test]
 fn commits_are_found_up_to_the_branch_point_and_in_the_branch() {
     let time = |lsn, micros| (Lsn(lsn), Entry::Time(micros));
