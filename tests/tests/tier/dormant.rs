@@ -101,6 +101,7 @@ fn wait_silent(tier: &Tier, count: usize) {
     });
     wait_until("all timelines to be closed and watched", || {
         timelines(tier).iter().all(|one| one["closed"] == true)
+            && metric(tier, "pageserver", "lakebed_pageserver_closed_timelines") == count as u64
             && metric(tier, "safekeeper", "safekeeper_watches ") == 3 * count as u64
     });
 }

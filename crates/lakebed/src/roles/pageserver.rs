@@ -218,6 +218,11 @@ fn sample(node: &Node, samples: &mut Samples) {
         memory.budget_bytes as f64,
     );
     samples.add(
+        "lakebed_pageserver_closed_timelines",
+        &[],
+        node.closed_timelines() as f64,
+    );
+    samples.add(
         "lakebed_pageserver_feeds_waiting",
         &[],
         memory.feeds_waiting as f64,

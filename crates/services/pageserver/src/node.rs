@@ -341,6 +341,11 @@ impl Node {
         (self.table.timeline_count(), self.lags.largest())
     }
 
+    /// The number of timelines that are closed.
+    pub fn closed_timelines(&self) -> u64 {
+        self.table.closed_count() as u64
+    }
+
     /// How its memory budget is used.
     pub fn memory_use(&self) -> MemoryUse {
         self.disk.memory_use()

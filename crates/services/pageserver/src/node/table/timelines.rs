@@ -121,6 +121,10 @@ impl ShardTable {
         self.read().values().map(|shard| shard.timelines.len()).sum()
     }
 
+    pub fn closed_count(&self) -> usize {
+        self.read().values().map(|shard| shard.closed.len()).sum()
+    }
+
     /// Returns when a timeline has opened since the last call.
     pub async fn has_opened(&self) {
         self.opened.notified().await;
