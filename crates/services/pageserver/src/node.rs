@@ -178,8 +178,7 @@ pub struct Node {
     pub(crate) sweeps: FairQueue,
     /// See [`closed::BACKGROUND_OPENS`].
     background_opens: Semaphore,
-    /// Whether a pass of [`closing`] is in progress.
-    is_closing: watch::Sender<bool>,
+    pace: closing::Pace,
     /// Notified when the gauges of what is kept may be out of date.
     kept_news: Notify,
     tasks: TaskTracker,
@@ -256,7 +255,7 @@ impl Node {
             watches: Watches::default(),
             sweeps: FairQueue::new(SWEEPS),
             background_opens: Semaphore::new(closed::BACKGROUND_OPENS),
-            is_closing: watch::Sender::default(),
+            pace: Default::default(),
             kept_news: Notify::new(),
             tasks: TaskTracker::new(),
             shutdown,

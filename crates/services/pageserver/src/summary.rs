@@ -16,8 +16,8 @@ use crate::timeline::history::Lease;
 /// The reports of a timeline at the moment that it is closed.
 pub(crate) struct Summary {
     status: TimelineStatus,
-    figures: v1::TimelineFigures,
-    /// Encoded, which takes a third of the memory.
+    /// These two are encoded, which takes less than half of the memory.
+    figures: Box<[u8]>,
     inventory: Box<[u8]>,
     /// The horizon that the controllers have allowed, or else the start, and its time.
     pub horizon: (Lsn, i64),
@@ -41,7 +41,7 @@ impl Summary {
                 metadata_bytes: 0,
                 ..TimelineStatus::of(timeline)
             },
-            figures: figures(timeline),
+            figures: figures(timeline).encode_to_vec().into(),
             inventory: inventory(timeline).encode_to_vec().into(),
             horizon,
             after_horizon: timeline.catalogue(|catalogue| earliest_after(catalogue, horizon)),
@@ -56,7 +56,7 @@ impl Summary {
     }
 
     pub fn figures(&self) -> v1::TimelineFigures {
-        self.figures.clone()
+        Message::decode(&*self.figures).expect("this process has encoded it")
     }
 
     pub fn inventory(&self) -> v1::TimelineInventory {

@@ -16,7 +16,7 @@ use super::open_queue::OpenQueue;
 use super::pending::Expected;
 use super::running::Running;
 use super::stored::Stored;
-use super::{Attachment, Node, NodeError, ShardKey, TimelineSpec, closing, tenure, wait_for};
+use super::{Attachment, Node, NodeError, ShardKey, TimelineSpec, tenure, wait_for};
 use crate::metrics::Tally;
 use crate::storage::manifest::inventory::Inventory;
 use crate::storage::manifest::{ManifestError, Parent, Place};
@@ -201,7 +201,7 @@ impl Opener<'_> {
             async move { (spec.timeline, self.open(spec, awaited, turn).await) }
         };
         let background_turn = async || {
-            closing::catch_up(node).await;
+            node.pace.wait(&node.table).await;
             node.disk.background_turn(Owner::of_tenant(key.0)).await
         };
         let store = node.storage.store(self.generation);

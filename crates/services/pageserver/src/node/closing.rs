@@ -6,49 +6,73 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::running::Running;
+use super::table::ShardTable;
 use super::{Closed, Node, blocking};
 use crate::clock::sleep_until;
 
-/// The pause after a pass over the open timelines is this many times as long as choosing among them took.
-const REST: u32 = 50;
-const PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+/// The least time between two passes over the open timelines, unless a shard is being attached.
+const PASS: Duration = Duration::from_secs(1);
+/// So many timelines of attached shards open between two passes.
+const BATCH: u64 = 256;
 
-/// Keeps at most `limit` idle timelines open, besides the ancestors of open ones. Below that, it has no timer.
-pub(super) async fn run(node: Arc<Node>, limit: usize) {
-    loop {
-        let began = Instant::now();
-        let is_over = node.table.open_count() > limit;
-        let mut due = is_over.then(|| began + node.config.idle());
-        let idle = match is_over {
-            true => least_recently_used(&node, limit),
-            false => Vec::new(),
-        };
-        let pause = (began.elapsed() * REST).clamp(PAUSE.0, PAUSE.1);
-        node.is_closing.send_replace(true);
-        for running in idle {
-            // It may have come into use while others were closed.
-            if is_idle(&node, &running, Instant::now()) && close(&node, running).await {
-                // Its parent may be next.
-                due = Some(began);
-            }
-        }
-        node.is_closing.send_replace(false);
-        tokio::time::sleep(pause).await;
-        tokio::select! {
-            () = node.table.has_opened() => {}
-            () = sleep_until(due) => {}
+/// Keeps a node that starts from opening timelines faster than it closes them.
+pub(super) struct Pace {
+    /// The value of [`ShardTable::opened_total`] at which attaches wait for a pass.
+    allowed: watch::Sender<u64>,
+    awaited: Notify,
+}
+
+impl Default for Pace {
+    fn default() -> Pace {
+        Pace {
+            allowed: watch::Sender::new(u64::MAX),
+            awaited: Notify::new(),
         }
     }
 }
 
-/// Waits for the end of a pass. Otherwise a node that starts would open its timelines faster than it closes them.
-pub(super) async fn catch_up(node: &Node) {
-    let mut is_closing = node.is_closing.subscribe();
-    // A pass can wait for object storage.
-    let _ = tokio::time::timeout(PAUSE.1, is_closing.wait_for(|is_closing| !is_closing)).await;
+impl Pace {
+    pub async fn wait(&self, table: &ShardTable) {
+        let has_room = |allowed: &u64| table.opened_total() < *allowed;
+        if !has_room(&self.allowed.borrow()) {
+            self.awaited.notify_one();
+            // A pass can wait for object storage.
+            let _ = tokio::time::timeout(PASS, self.allowed.subscribe().wait_for(has_room)).await;
+        }
+    }
+}
+
+/// Keeps at most `limit` idle timelines open, besides the ancestors of open ones. Below that, it has no timer.
+pub(super) async fn run(node: Arc<Node>, limit: usize) {
+    loop {
+        let mut due = None;
+        if node.table.open_count() > limit {
+            due = Some(Instant::now() + node.config.idle());
+            for running in least_recently_used(&node, limit) {
+                // It may have come into use while others were closed.
+                if is_idle(&node, &running, Instant::now()) && close(&node, running).await {
+                    // Its parent may be next.
+                    due = Some(Instant::now());
+                }
+            }
+        }
+        node.pace.allowed.send_replace(node.table.opened_total() + BATCH);
+        let next_pass = async {
+            tokio::time::sleep(PASS).await;
+            tokio::select! {
+                () = node.table.has_opened() => {}
+                () = sleep_until(due) => {}
+            }
+        };
+        tokio::select! {
+            () = next_pass => {}
+            () = node.pace.awaited.notified() => {}
+        }
+    }
 }
 
 /// The idle timelines, but for the `limit` that were used last.

@@ -3,6 +3,7 @@
 mod timelines;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use lakebed_types::{Generation, ShardCount, ShardIdentity, TenantId, TimelineId};
@@ -122,6 +123,7 @@ pub(super) struct ShardTable {
     import_turns: Turns,
     pending: PendingOpens,
     opened: Notify,
+    opened_total: AtomicU64,
 }
 
 impl ShardTable {

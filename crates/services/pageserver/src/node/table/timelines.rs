@@ -1,6 +1,7 @@
 //! How single timelines are found in the shard table, enter and leave it, and change between open and closed.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use lakebed_crypto::Keyring;
 use lakebed_layer::ImagePolicy;
@@ -125,6 +126,11 @@ impl ShardTable {
         self.read().values().map(|shard| shard.closed.len()).sum()
     }
 
+    /// How many timelines have opened since the start.
+    pub fn opened_total(&self) -> u64 {
+        self.opened_total.load(Ordering::Relaxed)
+    }
+
     /// Returns when a timeline has opened since the last call.
     pub async fn has_opened(&self) {
         self.opened.notified().await;
@@ -156,6 +162,7 @@ impl ShardTable {
             running.timeline.retire();
         }
         shard.timelines.insert(running.spec.timeline, running);
+        self.opened_total.fetch_add(1, Ordering::Relaxed);
         self.opened.notify_one();
     }
 

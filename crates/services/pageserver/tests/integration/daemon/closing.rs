@@ -272,7 +272,7 @@ async fn a_new_owner_warms_a_timeline_up_before_it_closes_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_change_of_all_timelines_opens_few_at_a_time() {
+async fn a_start_or_a_change_of_all_timelines_opens_few_at_a_time() {
     let mut world = closing_all(&[]).await;
     for number in 0..800_u128 {
         let branch = TimelineId((number + 1).to_le_bytes());
@@ -282,6 +282,7 @@ async fn a_change_of_all_timelines_opens_few_at_a_time() {
         world.store_root(branch).await;
     }
     let node = world.owner(1, 1).await;
+    assert!(node.timelines().len() <= 512);
     assert!(open(&node).await.is_empty());
     world
         .timelines
