@@ -129,14 +129,15 @@ class Benchmark:
         report("working-set-after-scan", bytes=GIB, estimate_ratio=estimate() / GIB)
         self.suspend("pages")
 
-    def day(self, branches: list[str], rate: float, seconds: int) -> tuple[float, list[float]]:
+    def day(self, branches: list[str], rate: float, seconds: int, seed: int = 0) -> tuple[float, list[float]]:
         """Gives each branch its turn. Returns the p99 in milliseconds, and the reservations that were seen."""
         sizes: list[float] = []
         for branch in branches:
             # A first query fetches catalogs, which would count against the side with more databases.
             self.sql(branch, QUERY)
-        for branch in branches:
-            with self.busy(branch, seconds, f"--rate={rate}", "--log", "--log-prefix=latencies") as load:
+        for turn, branch in enumerate(branches):
+            arrivals = f"--rate={rate}", f"--random-seed={seed * TURNS + turn}"
+            with self.busy(branch, seconds, *arrivals, "--log", "--log-prefix=latencies") as load:
                 while load.poll() is None:
                     sizes += self.reserved().values()
                     time.sleep(1)
@@ -183,14 +184,15 @@ class Benchmark:
         wait_until("the room", lambda: "reserving" not in self.cluster.lakebed("status"))
         self.cluster.restart("agent")
 
-        def p99(branches: list[str]) -> float:
-            millis, _ = self.day([branches[turn % len(branches)] for turn in range(TURNS)], rate, SHORT_TURN_SECONDS)
+        def p99(branches: list[str], seed: int) -> float:
+            millis, _ = self.day([branches[turn % len(branches)] for turn in range(TURNS)], rate, SHORT_TURN_SECONDS, seed)
             self.suspend(*branches)
             wait_until("the room", lambda: "reserving" not in self.cluster.lakebed("status"))
             return millis
 
-        # A queue's tail magnifies any drift of the machine's speed, so the sides alternate.
-        rounds = [(p99(fixed), p99(ranged)) for _ in range(ROUNDS)]
+        # A queue's tail magnifies any drift of the machine's speed, and any bunching of arrivals.
+        # The sides therefore alternate, and get the same arrivals.
+        rounds = [(p99(fixed, seed), p99(ranged, seed)) for seed in range(ROUNDS)]
         ratio = statistics.median(own / baseline for baseline, own in rounds)
         report("density", fixed=len(fixed), ranged=len(ranged), p99_ratio=ratio, p99_ms=[[round(it, 1) for it in pair] for pair in rounds])
 

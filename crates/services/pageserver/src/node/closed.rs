@@ -131,14 +131,14 @@ async fn open_when_needed(node: Arc<Node>, closed: Arc<Closed>, watch: ClosedWat
         Box::pin(node.background_opens.acquire()).await
     };
     let turn = tokio::select! {
-           () = closed.left.cancelled() => return,
-           () = closed.wanted.notified() => None,
-           () = watch.needs_feed() => {
-    closed.want();
-    None
-    }
-           turn = background => Some(turn),
-       };
+        () = closed.left.cancelled() => return,
+        () = closed.wanted.notified() => None,
+        () = watch.needs_feed() => {
+            closed.want();
+            None
+        }
+        turn = background => Some(turn),
+    };
     let open = async {
         closed
             .left
