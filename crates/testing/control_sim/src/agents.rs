@@ -91,6 +91,8 @@ pub struct Agent {
     pub withheld: u32,
     /// Why no compute starts on its host.
     pub defect: Option<&'static str>,
+    /// How many rounds of heartbeat and feeds it has finished or given up.
+    pub rounds: u64,
     killed: CancellationToken,
 }
 
@@ -246,7 +248,9 @@ impl Site {
         let rounds = async move {
             loop {
                 let round = futures::future::join(send_heartbeat(id), followers::feeds::sync(id));
-                let _ = futures::future::join(timeout(Duration::from_secs(2), round), wait(1)).await;
+                let round =
+                    timeout(Duration::from_secs(2), round).map(|_| site(|s| s.agents.get(id).rounds += 1));
+                futures::future::join(round, wait(1)).await;
             }
         };
         tokio::spawn(run::<()>(id, rounds.boxed()));

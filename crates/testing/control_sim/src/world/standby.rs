@@ -305,9 +305,14 @@ fn an_agent_whose_heartbeats_were_late_keeps_its_primary_longer() {
     ] {
         trial(1, async |_| {
             for _ in 0..late {
-                // After a longer cut, two calls that time out could add up to the node timeout.
+                // From the end of a round, so that the gap is late for certain, and shorter than the node timeout.
+                let rounds = || site(|s| s.agents.get(AGENTS[0]).rounds);
+                let before = rounds();
+                while rounds() == before {
+                    sleep(Duration::from_millis(5)).await;
+                }
                 cut(&AGENTS[..1]);
-                sleep(Duration::from_millis(1500)).await;
+                sleep(Duration::from_millis(2500)).await;
                 site(|s| s.network.down.clear());
                 wait(4).await;
             }
