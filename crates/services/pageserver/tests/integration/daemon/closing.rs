@@ -48,6 +48,16 @@ async fn find(node: &Node, number: u8) -> Arc<Timeline> {
     node.find(TENANT, shard(), id(number)).await.unwrap()
 }
 
+/// A node with an empty disk, and a copy of the store.
+fn with_slow_reads(world: &World, wait_get_per_call: Duration) -> Arc<Node> {
+    let slow = ThrottleConfig {
+        wait_get_per_call,
+        ..ThrottleConfig::default()
+    };
+    let slow = Arc::new(ThrottledStore::new(world.objects.fork(), slow));
+    world.node(2, BlobStore::over(slow, Limits::default()))
+}
+
 async fn stored(world: &World, number: u8) -> lakebed_pageserver::manifest::Manifest {
     let place = Place::new(&world.store(), TENANT, shard(), id(number));
     place.latest(Generation(9)).await.unwrap().unwrap()
@@ -260,12 +270,7 @@ async fn a_new_owner_warms_a_timeline_up_before_it_closes_it() {
     root.publish(changes, end);
     root.flush().await.unwrap();
     first.stop().await;
-    let slow = ThrottleConfig {
-        wait_get_per_call: Duration::from_secs(3),
-        ..ThrottleConfig::default()
-    };
-    let slow = Arc::new(ThrottledStore::new(world.objects.fork(), slow));
-    let next = world.node(2, BlobStore::over(slow, Limits::default()));
+    let next = with_slow_reads(&world, Duration::from_secs(3));
     world.attach(&next, 2).await;
     assert_eq!(open(&next).await, [0; 0]);
     assert_eq!(next.disk.metrics.warmed.get(), 1);
@@ -281,7 +286,9 @@ async fn a_start_or_a_change_of_all_timelines_opens_few_at_a_time() {
             .push(spec(branch, None, world.timelines[0].cluster));
         world.store_root(branch).await;
     }
-    let node = world.owner(1, 1).await;
+    // The paused clock starts the timelines' tasks only when the attach waits for something.
+    let node = with_slow_reads(&world, Duration::from_millis(10));
+    world.attach(&node, 1).await;
     assert!(node.timelines().len() <= 512);
     assert!(open(&node).await.is_empty());
     world
