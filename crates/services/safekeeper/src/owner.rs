@@ -27,10 +27,11 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::metrics::Metrics;
+use crate::storage::wal_files::WalFiles;
 use crate::timeline::Loaded;
 use crate::write::propose::{self, ProposerStream};
 use disk_worker::{DiskResult, DiskWorker};
-use driver::AcceptorDriver;
+use driver::{AcceptorDriver, ParkedDriver};
 pub(crate) use inbox::Inbox;
 pub use inbox::{
     DonorCheck, MAX_DONOR_CHECKS, MAX_MAINTENANCE, MAX_MEMBERSHIP_CHANGES, MAX_NEW_STREAMS, MAX_REQUESTS,
@@ -64,7 +65,10 @@ enum Exit {
 }
 
 /// An owner without its queues and task.
-pub(crate) struct Parked(AcceptorDriver, DiskWorker);
+pub(crate) struct Parked(ParkedDriver, DiskWorker);
+
+// A size class of the allocator. The next one costs each timeline a further 128 bytes.
+const _: () = assert!(size_of::<Parked>() <= 768);
 
 impl std::fmt::Debug for Parked {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -73,8 +77,9 @@ impl std::fmt::Debug for Parked {
 }
 
 impl Parked {
-    pub(crate) fn new(loaded: Loaded, publisher: Publisher, metrics: Arc<Metrics>) -> Box<Parked> {
-        let driver = AcceptorDriver::new(loaded.acceptor, loaded.intake, loaded.files, publisher, metrics);
+    pub(crate) fn new(mut loaded: Loaded) -> Box<Parked> {
+        loaded.disk.share_directory(loaded.files.shared_directory());
+        let driver = ParkedDriver::new(loaded.acceptor, loaded.intake);
         Box::new(Parked(driver, DiskWorker::new(loaded.disk)))
     }
 }
@@ -89,10 +94,16 @@ pub(crate) struct Owner {
 }
 
 impl Owner {
-    pub(crate) fn new(Parked(driver, disk): Parked, inbox: Inbox) -> Owner {
+    pub(crate) fn new(
+        Parked(driver, disk): Parked,
+        inbox: Inbox,
+        files: WalFiles,
+        publisher: Publisher,
+        metrics: Arc<Metrics>,
+    ) -> Owner {
         Owner {
             inbox,
-            driver,
+            driver: driver.unpark(files, publisher, metrics),
             disk,
             streams: None,
         }
@@ -106,7 +117,10 @@ impl Owner {
             self = match self.run_until_exit(&shutdown).await {
                 // Boxed, so that an idle timeline's task stays small.
                 Exit::Connected(stream) => Box::pin(thread::run(self, *stream, shutdown.clone())).await?,
-                Exit::Closed => return Some(Box::new(Parked(self.driver, self.disk))),
+                Exit::Closed => {
+                    let driver = self.driver.park(self.disk.stored_state());
+                    return Some(Box::new(Parked(driver, self.disk)));
+                }
                 Exit::Stopped | Exit::Disconnected => return None,
             };
         }

@@ -295,7 +295,7 @@ pub struct Timeline {
     /// `None` when it could not be opened.
     pub working: Option<Working>,
     /// What is left of `working` while it is parked. Only the safekeeper's table sees that state.
-    parked: Option<(WalFiles, Arc<RecentWal>)>,
+    parked: Option<WalFiles>,
     view: Arc<watch::Sender<View>>,
     end: CancellationToken,
     /// The task is freed once it has been seen to end.
@@ -398,19 +398,18 @@ impl Timeline {
         tracing::info!(%tenant, timeline = %id, %term, flush = %loaded.acceptor.ends().0, "timeline started");
         metrics.timelines_running.inc();
         let view = Arc::new(watch::Sender::new(View::default()));
-        let publisher = Publisher::new(view.clone(), activity.clone());
-        let shared = (loaded.files.clone(), publisher.recent.clone());
-        // It publishes the state, from which the timeline takes its epoch.
-        let owner = Parked::new(loaded, publisher, metrics.clone());
+        // First, because the timeline takes its epoch from the published state.
+        Publisher::new(view.clone(), activity.clone()).publish(&loaded.acceptor, 0, None);
         let mut timeline = Timeline::without_owner(activity, view, metrics);
-        timeline.run(std::future::ready(Some(owner)), shared, metrics);
+        let files = loaded.files.clone();
+        timeline.run(std::future::ready(Some(Parked::new(loaded))), files, metrics);
         Arc::new(timeline)
     }
 
     /// Closes the queues. The owner finishes what it has received, and its task returns it.
     pub(crate) fn park(&mut self) {
-        if let Some(Working { files, recent, .. }) = self.working.take() {
-            self.parked = Some((files, recent));
+        if let Some(Working { files, .. }) = self.working.take() {
+            self.parked = Some(files);
         }
     }
 
@@ -424,10 +423,10 @@ impl Timeline {
     }
 
     /// Undoes [`Timeline::park`]. The new task waits for the former one, so the timeline never has two owners.
-    pub(crate) fn unpark(&mut self, metrics: &Metrics) {
-        if let Some(shared) = self.parked.take() {
+    pub(crate) fn unpark(&mut self, metrics: &Arc<Metrics>) {
+        if let Some(files) = self.parked.take() {
             let former = std::mem::replace(self.owner.get_mut(), MaybeDone::Gone);
-            self.run(join(former), shared, metrics);
+            self.run(join(former), files, metrics);
         }
     }
 
@@ -435,8 +434,8 @@ impl Timeline {
     fn run(
         &mut self,
         owner: impl Future<Output = Option<Box<Parked>>> + Send + 'static,
-        (files, recent): (WalFiles, Arc<RecentWal>),
-        metrics: &Metrics,
+        files: WalFiles,
+        metrics: &Arc<Metrics>,
     ) {
         let (mail, requests) = mpsc::channel(owner::MAX_REQUESTS);
         let (questions, donor_checks) = mpsc::channel(owner::MAX_DONOR_CHECKS);
@@ -454,7 +453,12 @@ impl Timeline {
         };
         let ((tenant, id), end) = (self.name, self.end.clone());
         let span = tracing::info_span!(parent: None, "timeline", %tenant, timeline = %id);
-        let task = async move { Owner::new(*owner.await?, inbox).run(end).await };
+        let publisher = Publisher::new(self.view.clone(), self.activity.clone());
+        let (recent, own_files, own_metrics) = (publisher.recent.clone(), files.clone(), metrics.clone());
+        let task = async move {
+            let owner = Owner::new(*owner.await?, inbox, own_files, publisher, own_metrics);
+            owner.run(end).await
+        };
         // Boxed, because a task keeps the memory of its future for as long as it has a handle.
         *self.owner.get_mut() = MaybeDone::Future(tokio::spawn(Box::pin(task.instrument(span))));
         self.working = Some(Working {
@@ -465,7 +469,7 @@ impl Timeline {
             repairs,
             streams,
             room: Arc::new(Semaphore::new(MAX_IN_FLIGHT_BYTES)),
-            decoded: DecodedWal::new(files.clone(), metrics.clone()),
+            decoded: DecodedWal::new(files.clone(), Metrics::clone(metrics)),
             recent,
             files,
         });

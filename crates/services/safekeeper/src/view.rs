@@ -40,6 +40,15 @@ impl View {
         self.state.as_ref().map_or(Term(0), |state| state.term)
     }
 
+    /// Whether this is its state, apart from the commit LSN.
+    pub(crate) fn has(&self, state: &Durable) -> bool {
+        self.state.as_ref().is_some_and(|old| {
+            (old.term, old.truncate, old.backup) == (state.term, state.truncate, state.backup)
+                && old.membership == state.membership
+                && old.term_history == state.term_history
+        })
+    }
+
     /// Takes over the acceptor's state; true when anything changed.
     pub(crate) fn update(&mut self, acceptor: &Acceptor, truncations: u64) -> bool {
         let (state, (flush, write)) = (acceptor.state(), acceptor.ends());
@@ -47,11 +56,7 @@ impl View {
             != (state.commit, flush, write, truncations);
         (self.commit, self.flush, self.write, self.truncations) = (state.commit, flush, write, truncations);
         // Commit changes with almost every append; histories and sets are copied only when they do.
-        let same = self.state.as_ref().is_some_and(|old| {
-            (old.term, old.truncate, old.backup) == (state.term, state.truncate, state.backup)
-                && old.membership == state.membership
-                && old.term_history == state.term_history
-        });
+        let same = self.has(state);
         if !same {
             self.state = Some(Arc::new(state.clone()));
         }

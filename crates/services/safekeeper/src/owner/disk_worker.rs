@@ -1,7 +1,9 @@
 //! Runs a timeline's disk operations one at a time: inline on its dedicated thread, or as a job in the blocking pool.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use lakebed_quorum::acceptor::Durable;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::{JoinError, JoinHandle};
 use tokio::time::Instant;
@@ -147,6 +149,10 @@ impl DiskWorker {
             }
             result.inspect(|_| self.disk = Some(disk))
         }))
+    }
+
+    pub(super) fn stored_state(&self) -> Option<&Arc<Durable>> {
+        self.disk.as_ref().map(Disk::stored_state)
     }
 
     /// A timeline without a proposer keeps no file open.

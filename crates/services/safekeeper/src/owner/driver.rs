@@ -6,7 +6,7 @@ use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lakebed_quorum::acceptor::{Acceptor, Command, Input, When};
+use lakebed_quorum::acceptor::{Acceptor, Command, Durable, Input, When};
 use lakebed_quorum::message::{Body, Refusal, Request, Response};
 use lakebed_types::NodeId;
 use tokio::task::spawn_blocking;
@@ -22,7 +22,7 @@ use crate::storage::control_file::MAX_HISTORY_ENTRIES;
 use crate::storage::disk::{Completion, Disk, DiskError};
 use crate::storage::wal_files::WalFiles;
 use crate::timeline;
-use crate::write::intake::Intake;
+use crate::write::intake::{Intake, ParkedIntake};
 
 /// A longer history is logged. Only proposers that may not fold it, as during an upgrade, let it grow so far.
 const MANY_TERMS: usize = MAX_HISTORY_ENTRIES / 2;
@@ -45,26 +45,61 @@ pub(super) struct AcceptorDriver {
     metrics: Arc<Metrics>,
 }
 
-impl AcceptorDriver {
-    pub(super) fn new(
-        acceptor: Acceptor,
-        intake: Intake,
+/// A driver with nothing queued. Most timelines are in this state, so it has no buffer and nothing that they also hold.
+pub(super) struct ParkedDriver {
+    acceptor: Acceptor,
+    intake: ParkedIntake,
+    control_seq: u64,
+    truncations: u64,
+    disk_full: Option<String>,
+}
+
+impl ParkedDriver {
+    pub(super) fn new(acceptor: Acceptor, intake: Intake) -> Self {
+        ParkedDriver {
+            acceptor,
+            intake: intake.park(),
+            control_seq: 0,
+            truncations: 0,
+            disk_full: None,
+        }
+    }
+
+    pub(super) fn unpark(
+        self,
         files: WalFiles,
         publisher: Publisher,
         metrics: Arc<Metrics>,
-    ) -> Self {
-        publisher.publish(&acceptor, 0, None);
+    ) -> AcceptorDriver {
         AcceptorDriver {
-            acceptor,
-            intake,
+            acceptor: self.acceptor,
+            intake: self.intake.unpark(files.format()),
             files,
             batch: WriteBatch::default(),
             replies: PendingReplies::new(publisher.shards(), &metrics),
             publisher,
-            control_seq: 0,
-            truncations: 0,
-            disk_full: None,
+            control_seq: self.control_seq,
+            truncations: self.truncations,
+            disk_full: self.disk_full,
             metrics,
+        }
+    }
+}
+
+impl AcceptorDriver {
+    pub(super) fn park(self, stored: Option<&Arc<Durable>>) -> ParkedDriver {
+        stored.inspect(|stored| self.publisher.share(stored));
+        assert_eq!(
+            self.queued_operations(),
+            0,
+            "a driver is parked with queued writes"
+        );
+        ParkedDriver {
+            acceptor: self.acceptor,
+            intake: self.intake.park(),
+            control_seq: self.control_seq,
+            truncations: self.truncations,
+            disk_full: self.disk_full,
         }
     }
 

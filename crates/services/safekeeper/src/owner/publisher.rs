@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use lakebed_quorum::acceptor::Acceptor;
+use lakebed_quorum::acceptor::{Acceptor, Durable};
 use lakebed_types::Lsn;
 use tokio::sync::watch;
 use tokio::task::JoinError;
@@ -45,7 +45,7 @@ impl Publisher {
         self.activity.shards.clone()
     }
 
-    pub(super) fn publish(&self, acceptor: &Acceptor, truncations: u64, disk_full: Option<&String>) {
+    pub(crate) fn publish(&self, acceptor: &Acceptor, truncations: u64, disk_full: Option<&String>) {
         let changed = self.view.send_if_modified(|view| {
             let changed = view.full.as_ref() != disk_full;
             if changed {
@@ -56,6 +56,16 @@ impl Publisher {
         if changed {
             self.activity.publish(acceptor.state().commit);
         }
+    }
+
+    /// Saves a copy of the state, if the control file has the same.
+    pub(super) fn share(&self, stored: &Arc<Durable>) {
+        self.view.send_if_modified(|view| {
+            if view.has(stored) {
+                view.state = Some(stored.clone());
+            }
+            false
+        });
     }
 
     pub(super) fn wake_uploader(&self) {

@@ -31,7 +31,7 @@ impl Table {
         self.all.insert(timeline.name, timeline);
     }
 
-    pub fn get(&mut self, name: Name, metrics: &Metrics) -> Option<Arc<Timeline>> {
+    pub fn get(&mut self, name: Name, metrics: &Arc<Metrics>) -> Option<Arc<Timeline>> {
         // After a start, background tasks visit thousands of timelines a second.
         if self.unparked > 2 * self.in_use + MAX_UNUSED {
             self.park_unused();

@@ -6,6 +6,7 @@
 //! appends that wait. None moves past a cut or a control write.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -145,6 +146,20 @@ impl Disk {
     /// The timeline's directory.
     pub fn directory(&self) -> &Path {
         self.control.directory()
+    }
+
+    /// Drops its own copies of this path, which would take a tenth of an idle timeline's memory.
+    pub(crate) fn share_directory(&mut self, directory: &Arc<Path>) {
+        for own in [&mut self.control.directory, &mut self.store.directory] {
+            if own == directory {
+                *own = directory.clone();
+            }
+        }
+    }
+
+    /// What the control file holds.
+    pub(crate) fn stored_state(&self) -> &Arc<Durable> {
+        &self.control.state
     }
 
     /// Writes the control file once more: a copy of it has rotted.

@@ -4,7 +4,7 @@
 //! caller's affair: below `commit` bytes never change; between `commit` and `flush` a truncation may replace them, so
 //! a caller that reads there looks afterwards whether one happened.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -22,7 +22,7 @@ pub struct WalFiles(Arc<Shared>);
 /// Even an idle timeline has several clones.
 #[derive(Clone, Debug)]
 struct Shared {
-    directory: PathBuf,
+    directory: Arc<Path>,
     format: WalFormat,
     /// Also shared with clones that have other keys.
     start: Arc<AtomicU64>,
@@ -33,7 +33,7 @@ impl WalFiles {
     /// Files in `directory`, with WAL from `start` on.
     pub fn new(directory: &Path, format: WalFormat, start: Lsn) -> WalFiles {
         WalFiles(Arc::new(Shared {
-            directory: directory.to_owned(),
+            directory: directory.into(),
             format,
             start: Arc::new(AtomicU64::new(start.0)),
             keys: TimelineKeys::default(),
@@ -86,6 +86,10 @@ impl WalFiles {
     /// First position held. It rises when WAL is removed, so a reader looks at it after it read, too.
     pub fn start(&self) -> Lsn {
         Lsn(self.0.start.load(Ordering::Acquire))
+    }
+
+    pub(crate) fn shared_directory(&self) -> &Arc<Path> {
+        &self.0.directory
     }
 
     /// The timeline's directory.

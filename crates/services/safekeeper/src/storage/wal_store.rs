@@ -23,6 +23,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, IoSlice};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use lakebed_types::Lsn;
 use lakebed_wal::segment::file_name;
@@ -55,7 +56,7 @@ pub(crate) fn segment_path(directory: &Path, segment_bytes: u64, number: u64) ->
 /// The WAL of one timeline; see the module header.
 #[derive(Debug)]
 pub struct WalStore {
-    directory: Box<Path>,
+    pub(super) directory: Arc<Path>,
     segment_bytes: u64,
     start: Lsn,
     flush: Lsn,
@@ -72,8 +73,8 @@ pub struct WalStore {
     flushed: u64,
     /// The newest mark: behind which end of the WAL it lies, and what it says is durable.
     marked: Option<(Lsn, Lsn)>,
-    /// No segment whose name sorts before is left, as far as this process knows.
-    removed_below: Option<PathBuf>,
+    /// No segment with a lower number is left, as far as this process knows.
+    removed_below: Option<u64>,
     stopped: bool,
     keys: TimelineKeys,
     /// The encrypted segment that is being written.
@@ -195,10 +196,11 @@ impl WalStore {
             return Err(self.out_of_range(lsn));
         }
         self.start = self.start.max(lsn);
-        let keep = self.segment_path(lsn.segment_number(self.segment_bytes));
-        if self.removed_below.as_ref() >= Some(&keep) {
+        let first = lsn.segment_number(self.segment_bytes);
+        if self.removed_below >= Some(first) {
             return Ok(());
         }
+        let keep = self.segment_path(first);
         self.stopped = true;
         let mut old = self.segments(|path| *path < keep)?;
         old.sort();
@@ -206,10 +208,9 @@ impl WalStore {
             fs::remove_file(path).map_err(WalStoreError::io(path))?;
         }
         sync_directory(&self.directory)?;
-        self.dirty
-            .retain(|number, _| segment_path(&self.directory, self.segment_bytes, *number) >= keep);
+        self.dirty.retain(|number, _| *number >= first);
         self.appender.take_if(|appender| appender.range().end <= lsn);
-        self.removed_below = Some(keep);
+        self.removed_below = Some(first);
         self.stopped = false;
         Ok(())
     }

@@ -42,6 +42,18 @@ pub struct Intake {
     ends: VecDeque<Lsn>,
 }
 
+/// The last boundary and the record ends of an [`Intake`].
+pub(crate) struct ParkedIntake(Boundary, Box<[Lsn]>);
+
+impl ParkedIntake {
+    pub(crate) fn unpark(self, format: WalFormat) -> Intake {
+        Intake {
+            ends: Vec::from(self.1).into(),
+            ..Intake::new(format, self.0)
+        }
+    }
+}
+
 impl Intake {
     /// WAL that is to continue at `at`.
     pub fn new(format: WalFormat, at: Boundary) -> Intake {
@@ -118,6 +130,11 @@ impl Intake {
             self.pending = BytesMut::new();
             self.ends.shrink_to_fit();
         }
+    }
+
+    /// Discards the buffers and a partial record, which the next proposer sends again.
+    pub(crate) fn park(self) -> ParkedIntake {
+        ParkedIntake(self.boundary(), Vec::from(self.ends).into())
     }
 
     /// The last boundary that is known here at or below a position that somebody claimed. It may lie further down
@@ -232,6 +249,21 @@ pub(crate) mod tests {
             assert_eq!(intake.round_down(ends[8]), Lsn::INVALID);
             assert_eq!(intake.round_down(Lsn::MAX), ends[300]);
         }
+    }
+
+    #[test]
+    fn parking_keeps_the_record_ends_and_drops_a_partial_record() {
+        let start = Lsn((3 << 20) + 8 * 20);
+        let (wal, ends) = chain(start, 3);
+        let whole = (ends[2].0 - start.0) as usize;
+        let mut intake = Intake::new(FORMAT, Boundary::at(start));
+        intake.accept(Bytes::copy_from_slice(&wal[..whole + 10])).unwrap();
+        let boundary = intake.boundary();
+        let mut intake = intake.park().unpark(FORMAT);
+        assert_eq!((intake.boundary(), intake.expected()), (boundary, ends[2]));
+        assert_eq!(intake.round_down(Lsn(ends[1].0 + 1)), ends[1]);
+        let rest = Bytes::copy_from_slice(&wal[whole..]);
+        assert_eq!(intake.accept(rest.clone()).unwrap(), rest);
     }
 
     #[test]

@@ -16,6 +16,7 @@
 use std::fs;
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 
 use lakebed_quorum::acceptor::Durable;
 
@@ -28,11 +29,11 @@ const FIRST_WRITE: u64 = 1;
 /// The control file of a timeline in the hands of its one writer.
 #[derive(Debug)]
 pub struct ControlFile {
-    directory: Box<Path>,
+    pub(in crate::storage) directory: Arc<Path>,
     /// Number of the last write.
     written: u64,
     /// What it wrote.
-    state: Durable,
+    pub(in crate::storage) state: Arc<Durable>,
 }
 
 impl ControlFile {
@@ -52,7 +53,7 @@ impl ControlFile {
         ControlFile {
             directory: directory.into(),
             written: FIRST_WRITE,
-            state: state.clone(),
+            state: Arc::new(state.clone()),
         }
     }
 
@@ -65,7 +66,7 @@ impl ControlFile {
         let mut control = ControlFile {
             directory: directory.into(),
             written,
-            state,
+            state: Arc::new(state),
         };
         let equal =
             |copy: &Result<Read, ControlFileError>| matches!(copy, Ok(Some((found, _))) if *found == written);
@@ -112,7 +113,7 @@ impl ControlFile {
         self.written += 1;
         let [first, second] = FILE_NAMES.map(|name| self.directory.join(name));
         durable_file::replace_all(&[&first, &second], FORMAT_VERSION, &payload(self.written, state))?;
-        self.state = state.clone();
+        self.state = Arc::new(state.clone());
         Ok(())
     }
 
