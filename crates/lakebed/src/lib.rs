@@ -52,7 +52,6 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use cli::{Cli, Command};
-use lakebed_allocator as _;
 use lakebed_fs::permissions;
 pub use lakebed_redo as redo;
 use redo::Managers;

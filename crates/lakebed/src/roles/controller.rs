@@ -18,6 +18,8 @@ use super::{any_local_port, check, node_process, read_config, say_ready, serve_a
 pub async fn run(config: &Path, only_check: bool) -> anyhow::Result<()> {
     let (node, config) = read_config::<ControllerConfig>(config, "controller")?;
     telemetry::init(node.log_format, "info")?;
+    super::memory::return_when_freed();
+    super::memory::avoid_huge_pages();
     node.secure(Role::Controller, config.listen)?;
     config
         .peers

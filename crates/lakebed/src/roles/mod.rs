@@ -16,6 +16,7 @@ mod controller_probe;
 pub mod gateway;
 mod keys;
 pub mod lake;
+mod memory;
 mod page_images;
 pub mod pageserver;
 pub mod safekeeper;

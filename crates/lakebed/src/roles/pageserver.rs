@@ -63,6 +63,7 @@ pub async fn run(args: RoleArgs, managers: Managers) -> anyhow::Result<()> {
     let (node, config, limits) = read(&args.config)?;
     let constant = super::report(&node, Some(&config.store))?;
     telemetry::init(node.log_format, "info")?;
+    super::memory::return_when_freed();
     node.secure(Role::Pageserver, config.listen)?;
     // The directory may not exist yet.
     let disk = config

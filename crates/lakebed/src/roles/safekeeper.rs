@@ -33,6 +33,8 @@ pub async fn run(config: &Path, only_check: bool) -> anyhow::Result<()> {
     let (node, config) = read_config::<SafekeeperConfig>(config, "safekeeper")?;
     let constant = super::report(&node, config.backup.as_ref().map(|backup| backup.store.as_str()))?;
     telemetry::init(node.log_format, "info")?;
+    super::memory::return_when_freed();
+    super::memory::avoid_huge_pages();
     node.secure(Role::Safekeeper, config.listen)?;
     if only_check {
         config
