@@ -59,7 +59,7 @@ use redo::Managers;
 /// jemalloc's options. They are here, and not in Cargo's configuration, which `cargo install --git` does not read.
 ///
 /// Pageservers allocate and free pages in batches; a smaller thread cache cost a twentieth of the read time. Huge pages
-/// save a tenth of the ingest time, for 10 MB more in each process.
+/// save a tenth of the ingest time, for 10 MB more in a process that uses them.
 // SAFETY: jemalloc declares this symbol as a weak `const char *`; a reference to an array has that layout.
 #[unsafe(export_name = "_rjem_malloc_conf")]
 #[used]

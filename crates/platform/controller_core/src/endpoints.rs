@@ -198,10 +198,24 @@ fn check_room(agents: &Agents, found: Located<'_>, agent: &Name, minimum: Resour
 }
 
 /// Refuses to assign an endpoint to another agent that could not start it. The assignment would stop its compute.
-pub fn check_arrival(agents: &Agents, found: Located<'_>, agent: &Name) -> Result<(), Status> {
-    match found.endpoint.agent.as_ref() == Some(agent) {
-        true => Ok(()),
-        false => check_room(agents, found, agent, minimum(found)),
+/// Returns false if the branch is not ready.
+pub fn check_arrival(
+    agents: &Agents,
+    found: Located<'_>,
+    agent: &Name,
+    is_held: bool,
+) -> Result<bool, Status> {
+    match &found.endpoint.agent {
+        Some(present) if present == agent => Ok(true),
+        Some(_) if !is_startable(found, is_held)? => Ok(false),
+        // After a failed precondition, `up` would start without the endpoint, and fence that compute.
+        Some(_) => match check_room(agents, found, agent, minimum(found)) {
+            Err(error) if error.code() == Code::FailedPrecondition => {
+                Err(Status::resource_exhausted(error.message()))
+            }
+            checked => checked.map(|()| true),
+        },
+        None => check_room(agents, found, agent, minimum(found)).map(|()| true),
     }
 }
 
@@ -476,6 +490,22 @@ pub enum Claim {
     NotReady,
 }
 
+/// Whether the branch is ready for a compute on any agent.
+fn is_startable(found: Located<'_>, is_held: bool) -> Result<bool, Status> {
+    if found.timeline.1.state != TimelineState::Active || is_held || handover::blocks_start(found) {
+        return Ok(false);
+    }
+    let Located { name, endpoint, .. } = found;
+    if Handover::is_unreadable(&endpoint.options(), found.timeline.0) {
+        return Err(Status::data_loss(format!(
+            "cannot read the record of an unfinished reset or restore of endpoint {name}: upgrade the \
+             controllers, or reset or restore the branch and set its passwords again"
+        )));
+    }
+    crate::hidden_settings::check(found)?;
+    Ok(true)
+}
+
 /// Decides on an agent's request to start a compute. `is_held` means that a restore is vacating the timeline.
 pub fn claim(
     agents: &mut Agents,
@@ -490,16 +520,9 @@ pub fn claim(
             "endpoint {name} is not assigned to agent {agent}"
         )));
     }
-    if found.timeline.1.state != TimelineState::Active || is_held || handover::blocks_start(found) {
+    if !is_startable(found, is_held)? {
         return Ok(Claim::NotReady);
     }
-    if Handover::is_unreadable(&endpoint.options(), found.timeline.0) {
-        return Err(Status::data_loss(format!(
-            "cannot read the record of an unfinished reset or restore of endpoint {name}: upgrade the \
-             controllers, or reset or restore the branch and set its passwords again"
-        )));
-    }
-    crate::hidden_settings::check(found)?;
     check_room(agents, found, agent, minimum(found))?;
     if awaits_room(agents, found, agent) {
         return Err(standby_is_leaving(agent));

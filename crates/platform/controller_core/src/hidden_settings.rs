@@ -95,7 +95,7 @@ mod tests {
 
     use super::*;
     use crate::agents::Agents;
-    use crate::endpoints::claim;
+    use crate::endpoints::{check_arrival, claim};
 
     #[test]
     fn an_endpoint_with_a_corrupt_minimum_does_not_start() {
@@ -128,6 +128,17 @@ mod tests {
                     claimed.is_err_and(|status| status.message().contains(setting)),
                     is_corrupt
                 );
+                // Nor is it taken from its agent for such a start.
+                let (agents, other) = (
+                    Agents::new(crate::peers::testing::TIMEOUTS),
+                    "a2".parse().unwrap(),
+                );
+                let arrival = |is_held| check_arrival(&agents, found, &other, is_held);
+                assert_eq!(
+                    arrival(false).is_err_and(|status| status.message().contains(setting)),
+                    is_corrupt
+                );
+                assert!(!arrival(true).unwrap());
             }
         }
     }

@@ -8,6 +8,7 @@ use serde::{Serialize, Serializer};
 
 use crate::catalogue::Catalogue;
 use crate::catalogue::times::earliest_after;
+use crate::clock::unix_micros;
 use crate::replication_slots::restart_lsns;
 use crate::timeline::Timeline;
 use crate::timeline::closed::ClosedTimeline;
@@ -44,7 +45,7 @@ impl Summary {
             figures: figures(timeline).encode_to_vec().into(),
             inventory: inventory(timeline).encode_to_vec().into(),
             horizon,
-            after_horizon: timeline.catalogue(|catalogue| earliest_after(catalogue, horizon)),
+            after_horizon: timeline.catalogue(|catalogue| earliest_after(catalogue, horizon, unix_micros())),
         }
     }
 

@@ -7,7 +7,7 @@ use lakebed_controller_core::endpoints::{self, Claim, Step};
 use lakebed_controller_core::followers::admit_writer;
 use lakebed_controller_core::roster;
 use lakebed_placement::Name;
-use lakebed_placement::endpoint::EndpointChange;
+use lakebed_placement::endpoint::{EndpointChange, Located};
 use lakebed_placement::takeovers::Assignment;
 use lakebed_proto::reason::{Heartbeat, Reason};
 use lakebed_proto::resources::Resources;
@@ -116,10 +116,21 @@ pub async fn claim_endpoint(
 ) -> Result<v1::EndpointInfo> {
     let log = Log::of(controller);
     let agent = wire::name(&request.agent)?;
+    let is_held = |found: Located<'_>| {
+        let tables = controller.raft.tables();
+        tables.followers().is_incomplete(found.timeline.0)
+            || controller.operations(|view| view.is_held(found))
+    };
+    let not_ready = |found: Located<'_>| {
+        let message = format!("the branch of endpoint {} {BRANCH_NOT_READY}", found.name);
+        Reason::BranchNotReady.status(tonic::Code::Unavailable, message)
+    };
     if request.running {
         let arrival = log.look(|state| {
             let found = controller.find_endpoint(state, &request.name)?;
-            endpoints::check_arrival(&controller.core().agents, found, &agent)
+            let is_held = is_held(found);
+            let is_ready = endpoints::check_arrival(&controller.core().agents, found, &agent, is_held)?;
+            is_ready.then_some(()).ok_or_else(|| not_ready(found))
         });
         arrival.await?;
         assign_to(log, Views::of(controller), &request.name, &agent).await?;
@@ -129,12 +140,7 @@ pub async fn claim_endpoint(
     await_room(controller, &request.name, &agent).await;
     let found = log.look(|state| {
         let found = controller.find_endpoint(state, &request.name)?;
-        let is_incomplete = controller
-            .raft
-            .tables()
-            .followers()
-            .is_incomplete(found.timeline.0);
-        let is_held = is_incomplete || controller.operations(|view| view.is_held(found));
+        let is_held = is_held(found);
         let claim = endpoints::claim(
             &mut controller.core().agents,
             found,
@@ -143,10 +149,7 @@ pub async fn claim_endpoint(
             unix_micros(),
         )?;
         if claim == Claim::NotReady {
-            return Err(Reason::BranchNotReady.status(
-                tonic::Code::Unavailable,
-                format!("the branch of endpoint {} {BRANCH_NOT_READY}", found.name),
-            ));
+            return Err(not_ready(found));
         }
         let info = controller.describe(found);
         let must_be_unused =

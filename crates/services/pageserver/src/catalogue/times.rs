@@ -43,8 +43,14 @@ pub(super) fn passed(catalogue: &Catalogue, window: Range<i64>, lsn: Lsn) -> Pas
 }
 
 /// The first LSN of the entries after `lsn`, which is not before the timeline's start, and the earliest time at which one of
-/// them can become the horizon. An entry with an earlier time than `since`, that of the present horizon, never does.
-pub(crate) fn earliest_after(catalogue: &Catalogue, (lsn, since): (Lsn, i64)) -> Option<(Lsn, i64)> {
+/// them can become the horizon. An entry with an earlier time than `since`, that of the present horizon, never does, unless
+/// that time is still to come.
+pub(crate) fn earliest_after(
+    catalogue: &Catalogue,
+    (lsn, since): (Lsn, i64),
+    now: i64,
+) -> Option<(Lsn, i64)> {
+    let since = if since <= now { since } else { i64::MIN };
     let later = catalogue.times.iter().filter(|(end, _)| *end > lsn);
     let later = later.map(|&(end, time)| (end, if time < since { i64::MAX } else { time }));
     later.reduce(|(first, earliest), (_, time)| (first, earliest.min(time)))
@@ -167,6 +173,16 @@ mod tests {
             let found = [1, 3, 5].map(|minute| undated_end(&catalogue, minute * MINUTE..i64::MAX, Lsn(0)));
             assert_eq!(found, [None, (!is_indexed).then_some(Lsn(3)), None]);
         }
+    }
+
+    #[test]
+    fn a_horizon_that_is_dated_in_the_future_hides_no_later_commit() {
+        let mut catalogue = Catalogue::default();
+        for (lsn, time) in [(1, 900), (2, 100)] {
+            catalogue.add(Lsn(lsn), &Entry::Time(time));
+        }
+        let found = [500, 900].map(|now| earliest_after(&catalogue, (Lsn(1), 900), now));
+        assert_eq!(found, [Some((Lsn(2), 100)), Some((Lsn(2), i64::MAX))]);
     }
 
     #[test]

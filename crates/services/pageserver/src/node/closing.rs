@@ -36,6 +36,12 @@ impl Default for Pace {
 }
 
 impl Pace {
+    /// So that a long pass does not delay a failover.
+    fn allow_one(&self) {
+        self.allowed
+            .send_modify(|allowed| *allowed = allowed.saturating_add(1));
+    }
+
     pub async fn wait(&self, table: &ShardTable) {
         let has_room = |allowed: &u64| table.opened_total() < *allowed;
         if !has_room(&self.allowed.borrow()) {
@@ -57,6 +63,7 @@ pub(super) async fn run(node: Arc<Node>, limit: usize) {
                 if is_idle(&node, &running, Instant::now()) && close(&node, running).await {
                     // Its parent may be next.
                     due = Some(Instant::now());
+                    node.pace.allow_one();
                 }
             }
         }

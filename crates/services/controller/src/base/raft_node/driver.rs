@@ -437,6 +437,7 @@ impl Driver {
         self.raw.mut_store().install(snapshot)?;
         self.machine.install(state, Some(encoded));
         self.applied = index;
+        self.replay_time = Duration::ZERO;
         Ok(())
     }
 
@@ -519,6 +520,7 @@ impl Driver {
         let conf = self.raw.raft.prs().conf().to_conf_state();
         let mut snapshot = store.make_snapshot(self.applied, conf, Vec::new())?;
         (_, snapshot.data) = self.machine.encode()?;
+        self.publish.turns.fetch_add(1, Ordering::Relaxed);
         self.raw.mut_store().install(snapshot)?;
         self.replay_time = Duration::ZERO;
         self.snapshot_time = began.elapsed();
