@@ -7,6 +7,7 @@
 #![forbid(unsafe_code)]
 
 mod catalogs;
+mod column_versions;
 mod comparison;
 mod configuration;
 mod findings;

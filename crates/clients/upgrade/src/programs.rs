@@ -19,9 +19,6 @@ const MAX_JOBS: usize = 4;
 /// In the new data directory.
 const REPORTS: &str = "pg_upgrade_output.d";
 
-/// An option that recent minor releases, such as 15.20, put on every column. `ALTER TABLE` cannot remove it.
-pub(crate) const COLUMN_VERSION: &str = "pg_attver";
-
 pub(crate) struct Programs<'a> {
     pub workspace: &'a Workspace,
     pub job: &'a Job,
@@ -121,26 +118,6 @@ impl Programs<'_> {
             statements,
         )
         .await
-    }
-
-    /// Removes [`COLUMN_VERSION`] from the skeleton if only the old release knows it, because the new one would reject every
-    /// table. Returns whether it did.
-    pub async fn remove_column_versions(&self, globals: &Globals) -> anyhow::Result<bool> {
-        let knows = |bin: &Path| {
-            fs::read(bin.join("postgres"))
-                .map(|program| memchr::memmem::find(&program, COLUMN_VERSION.as_bytes()).is_some())
-        };
-        if !knows(&self.job.old_bin)? || knows(&self.job.new_bin)? {
-            return Ok(false);
-        }
-        let statement = format!(
-            "update pg_attribute set attoptions = (select array_agg(item) from unnest(attoptions) item \
-             where not starts_with(item, '{COLUMN_VERSION}=')) where attoptions is not null and attrelid >= 16384\n"
-        );
-        for database in &globals.databases {
-            self.in_old(database, &[&statement]).await?;
-        }
-        Ok(true)
     }
 
     /// From version 16 on, `pg_upgrade` itself copies the encoding and locale.

@@ -25,15 +25,15 @@ use lakebed_wal::control::{ControlFile, standby_defaults};
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
-use crate::Workspace;
 use crate::configuration::BranchConfiguration;
 use crate::findings::Findings;
 use crate::globals::Globals;
-use crate::programs::{COLUMN_VERSION, Programs};
+use crate::programs::Programs;
 use crate::rebuild::Rebuild;
 use crate::review::Review;
 use crate::rules::Rules;
 use crate::skeleton::Skeleton;
+use crate::{Workspace, column_versions};
 
 /// Under this name, the program `lakebed` runs [`main`].
 pub const PROGRAM_NAME: &str = "lakebed-upgrade-worker";
@@ -238,12 +238,7 @@ async fn convert(
 
     report(Report::Step(format!("running pg_upgrade from {from} to {to}")));
     let survey = async {
-        if programs.remove_column_versions(globals).await? {
-            notify([format!(
-                "this release of Postgres {to} does not know the column option {COLUMN_VERSION}, which is left out; it may \
-                 lack fixes that the old version has, so prefer its latest minor release"
-            )]);
-        }
+        notify(column_versions::remove_if_unsupported(programs, globals, to).await?);
         review.survey().await
     };
     let ((), databases) = tokio::try_join!(programs.initdb(globals, &control, to), survey)?;

@@ -15,7 +15,11 @@ const ADJUST: &str = r"
     alter table tab_core_types drop column aclitem;
     select format('drop %s if exists %s cascade', case relkind when 'v' then 'view' else 'table' end, oid::regclass)
         from pg_class where relkind in ('r', 'p', 'v') and oid >= 16384 and oid::regclass::text ~ '^cm|xml|^gtest_normal_child' \gexec
-    -- 15.20 sets this option, which older releases of later versions reject.
+    -- 15.20 sets this option, which older releases of later versions reject. Stored composite values are unreadable without it.
+    select distinct format('drop %s if exists %s cascade', case relkind when 'm' then 'materialized view' else 'table' end, c.oid::regclass)
+        from pg_class c join pg_attribute on attrelid = c.oid join pg_type t on t.oid = atttypid
+            join pg_type part on part.oid in (t.oid, t.typelem, t.typbasetype)
+        where relkind in ('r', 'm') and c.oid >= 16384 and part.typtype = 'c' \gexec
     update pg_attribute set attoptions = (select array_agg(item) from unnest(attoptions) item where item !~ '^pg_attver=')
         where attoptions is not null and attrelid >= 16384;
 ";

@@ -1,6 +1,6 @@
 //! What `pg_upgrade` alone would change silently.
 
-use lakebed_pgtest::{Installation, wait_until};
+use lakebed_pgtest::{Installation, is_full_run, wait_until};
 
 use super::{Local, assert_mentions, connection_of, version};
 use crate::up::sql;
@@ -98,6 +98,34 @@ fn affected_indexes_are_rebuilt_and_differences_are_carried_over_or_named() {
     local.run("compute stop main", true);
     local.run("compute start main", true);
     assert_eq!(index(), rebuilt, "a later start has repeated the rebuild");
+    up.interrupt();
+}
+
+/// Postgres 15.20 stamps such values with a version of their type, which 18.6 would lose and 18.7 demand.
+#[test]
+fn composite_values_are_not_left_unreadable() {
+    let local = Local::new();
+    let up = local.start();
+    let main = up.connection.clone();
+    sql(
+        &main,
+        "create type pair as (a int, b int); create domain pairs as pair[]; create type span as range (subtype = pair);
+         create type mood as enum (); create view unstored as select null::pair;
+         create table t (direct pair, nested pairs, spans span_multirange, plain mood[]);
+         insert into t values ((1, 2), array[(3, 4)::pair])",
+    );
+    let (_, messages) = local.upgrade("trial --check", &Installation::upgrading_18(), false);
+    assert_mentions(
+        &messages,
+        &["(3 in all): public.t.direct, public.t.nested, public.t.spans; install"],
+    );
+    if is_full_run() {
+        let (trial, _) = local.upgrade("trial", &Installation::need(17, 12), true);
+        assert_eq!(
+            sql(&connection_of(&trial), "select (direct).b, (nested[1]).b from t"),
+            "2|4"
+        );
+    }
     up.interrupt();
 }
 
