@@ -31,8 +31,9 @@ pub fn of(dump: &str) -> Vec<String> {
         if quote.is_none() && line == "\n" && current.ends_with(";\n") {
             statements.push(std::mem::take(&mut current));
         } else {
+            let replacement = quote.is_none().then(|| without_column_version(line)).flatten();
             quote = open_quote(line, quote);
-            current += line;
+            current += replacement.as_deref().unwrap_or(line);
         }
     }
     statements.extend((!current.is_empty()).then_some(current));
@@ -43,6 +44,17 @@ fn is_noise(line: &str, in_preamble: bool) -> bool {
     let starts = |prefixes: &[&str]| prefixes.iter().any(|prefix| line.starts_with(prefix));
     starts(&["\n", "--", "\\restrict ", "\\unrestrict "])
         || in_preamble && starts(&["SET ", "SELECT pg_catalog.set_config("])
+}
+
+/// What remains of a line that sets the internal column option `pg_attver`. Only a `pg_dump` that is older than its server prints it.
+fn without_column_version(line: &str) -> Option<String> {
+    let (head, options) = line.strip_suffix(");\n")?.rsplit_once(" SET (")?;
+    let (versions, others): (Vec<_>, Vec<_>) =
+        options.split(", ").partition(|it| it.starts_with("pg_attver="));
+    (head.starts_with("ALTER ") && !versions.is_empty()).then(|| match others.is_empty() {
+        true => String::new(),
+        false => format!("{head} SET ({});\n", others.join(", ")),
+    })
 }
 
 /// The quotation mark or dollar tag that is open after a line. pg_dump escapes a mark only by doubling it, and quotes names
@@ -119,6 +131,17 @@ mod tests {
             kept.join("\n\n--\n-- Name: it's; Type: TABLE\n--\n\n")
         );
         assert_eq!(of(&dump), kept);
+    }
+
+    #[test]
+    fn the_versions_of_columns_are_no_part_of_a_schema() {
+        let set = |options: &str| format!("ALTER TABLE ONLY t ALTER COLUMN a SET ({options});\n");
+        let (version, both) = (set("pg_attver=7"), set("pg_attver=8, n_distinct=2"));
+        let function = format!("CREATE FUNCTION f() AS $$\n{version}$$;\n");
+        assert_eq!(
+            of(&format!("T;\n{version}{both}\n{function}")),
+            [format!("T;\n{}", set("n_distinct=2")), function]
+        );
     }
 
     #[test]
