@@ -21,6 +21,7 @@ const SCHEMA: &str = "
     create table t (k int primary key, v int, filler char(300) default '');
     create unlogged table ballast with (fillfactor = 10) as select ''::char(900) from generate_series(1, 1000);
     create table churn with (fillfactor = 10) as select ''::char(900) from generate_series(1, 40);
+    create table scanned with (fillfactor = 10) as select ''::char(900) from generate_series(1, 200);
     create function gate(k int) returns int immutable language plpgsql as
         'begin if k = 1500 then perform pg_advisory_lock_shared(1), pg_advisory_unlock_shared(1); end if; return k; end'";
 pub const ROWS: &str = "select count(*), sum(hashtext(t::text)) from t";
@@ -108,13 +109,18 @@ impl Pair {
             .compute
             .data_dir()
             .join(&execute(&mut session, "select pg_relation_filepath('t')")[0]);
+        let mut turn = 0;
         wait_until("the table to be evicted", || {
             let file = std::fs::read(&path).expect("the table's file");
             let local = file.chunks(PAGE_SIZE).filter(|page| **page != [0; PAGE_SIZE]);
             let is_evicted = local.count() == pinned;
             if !is_evicted {
-                // Displaces the last pages.
-                execute(&mut session, "update churn set bpchar = ''; checkpoint");
+                // Displaces the last pages. Writes alone would spare those that were read ahead, and reads the newest.
+                turn += 1;
+                match turn % 16 {
+                    1..8 => execute(&mut session, "update churn set bpchar = ''; checkpoint"),
+                    _ => execute(&mut session, "select count(*) from scanned"),
+                };
             }
             is_evicted
         });
