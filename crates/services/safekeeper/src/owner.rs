@@ -68,6 +68,7 @@ enum Exit {
 pub(crate) struct Parked(ParkedDriver, DiskWorker);
 
 // A size class of the allocator. The next one costs each timeline a further 128 bytes.
+#[cfg(test)]
 const _: () = assert!(size_of::<Parked>() <= 768);
 
 impl std::fmt::Debug for Parked {
