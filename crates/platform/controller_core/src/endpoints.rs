@@ -209,7 +209,9 @@ pub fn check_arrival(
         Some(present) if present == agent => Ok(true),
         Some(_) if !is_startable(found, is_held)? => Ok(false),
         // After a failed precondition, `up` would start without the endpoint, and fence that compute.
-        Some(_) => match check_room(agents, found, agent, minimum(found)) {
+        Some(_) => match check_platform(agents, found, agent)
+            .and_then(|()| check_room(agents, found, agent, minimum(found)))
+        {
             Err(error) if error.code() == Code::FailedPrecondition => {
                 Err(Status::resource_exhausted(error.message()))
             }
@@ -235,14 +237,19 @@ fn not_yet(cause: String) -> Status {
     Reason::BranchNotReady.status(tonic::Code::Unavailable, format!("{cause}; try again"))
 }
 
+fn check_platform(agents: &Agents, found: Located<'_>, agent: &Name) -> Result<(), Status> {
+    match agents.platforms.objection(agent, found) {
+        None => Ok(()),
+        Some(objection) => Err(Status::failed_precondition(format!(
+            "agent {agent} does not suit endpoint {}: {objection}; choose another, or run `lakebed platform adopt`",
+            found.name
+        ))),
+    }
+}
+
 /// Reserves room on the target of a move, before the compute is stopped.
 pub fn reserve_move(agents: &mut Agents, found: Located<'_>, to: &Name) -> Result<(), Status> {
-    if let Some(objection) = agents.platforms.objection(to, found) {
-        return Err(Status::failed_precondition(format!(
-            "agent {to} does not suit endpoint {}: {objection}; choose another, or run `lakebed platform adopt`",
-            found.name
-        )));
-    }
+    check_platform(agents, found, to)?;
     reserve_room(agents, found, to)
 }
 

@@ -415,3 +415,40 @@ pub fn describe(agents: &Agents, found: Located<'_>) -> v1::PlatformNeeds {
     described.suspect = needs.suspect.into_iter().collect();
     described
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::endpoints::check_arrival;
+
+    #[test]
+    fn a_start_by_hand_takes_no_endpoint_to_an_agent_that_does_not_suit_it() {
+        let state = State::decode(include_bytes!(
+            "../../../../tests/fixtures/controller-state-7.json"
+        ))
+        .unwrap();
+        let (found, other) = (state.endpoints().next().unwrap(), "a2".parse::<Name>().unwrap());
+        let mut endpoint = found.endpoint.clone();
+        endpoint.agent = "a1".parse().ok();
+        let found = Located {
+            endpoint: &endpoint,
+            ..found
+        };
+        let mut agents = Agents::new(crate::peers::testing::TIMEOUTS);
+        agents
+            .platforms
+            .needs
+            .insert(key(found), Needs::new(17, BTreeMap::new(), Vec::new()));
+        for (major, is_refused) in [(15, true), (17, false)] {
+            agents
+                .platforms
+                .hosts
+                .insert(other.clone(), [(major, BTreeMap::new())].into());
+            let arrival = check_arrival(&agents, found, &other, false);
+            assert_eq!(
+                arrival.is_err_and(|status| status.message().contains("does not have Postgres 17")),
+                is_refused
+            );
+        }
+    }
+}
