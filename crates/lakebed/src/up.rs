@@ -205,7 +205,8 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
         let is_direct = args.pg_port.is_some() || main.endpoint.is_empty();
         let connection = if is_direct {
             match main_branch::start_direct(&agent, directory.postgres.port).await {
-                Err(error) if error.is::<main_branch::AtLimit>() => {
+                Err(ref error) if let Some(main_branch::AtLimit(cause)) = error.downcast_ref() => {
+                    eprintln!("warning: main has no port of its own in this run: {cause}");
                     main_branch::start_endpoint(&agent, &layout, &main.endpoint, &gateway).await
                 }
                 started => started,

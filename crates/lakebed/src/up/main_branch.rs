@@ -26,7 +26,7 @@ const STEP: &str = "starting Postgres on branch main";
 /// The tenant's limit on computes has refused a start. Raising it needs a running tier.
 #[derive(Debug, thiserror::Error)]
 #[error("{BRANCH} cannot start now: {0}. After `lakebed branch protect {BRANCH}`, it starts at any limit")]
-pub struct AtLimit(String);
+pub struct AtLimit(pub String);
 
 /// The password in the environment, which is required if there is an address that is `exposed` without TLS.
 pub fn password(exposed: Option<IpAddr>) -> anyhow::Result<Option<String>> {
