@@ -9,7 +9,7 @@ const TAIL_BYTES: u64 = 64 << 10;
 const MAX_LINES: usize = 20;
 
 /// Text in a failure, and what to do. `pg_upgrade` itself explains unsupported types and functions.
-const REMEDIES: [(&str, &str); 6] = [
+const REMEDIES: [(&str, &str); 7] = [
     (
         "could not access file",
         "install the extension for the new version on every agent's host, or drop it and remove it from the preloaded libraries",
@@ -25,6 +25,10 @@ const REMEDIES: [(&str, &str); 6] = [
     (
         "non-standard string literals",
         "RESET standard_conforming_strings in the role, database or function that has it; see `\\drds` in psql, and pg_proc.proconfig",
+    ),
+    (
+        "using outdated tuple descriptor",
+        "install a minor release of November 2026 or later of the new version, with its pg_dump",
     ),
     ("out of shared memory", "raise max_locks_per_transaction"),
     (

@@ -5,12 +5,14 @@
 #![forbid(unsafe_code)]
 
 mod affected;
+mod column_versions;
 mod dependencies;
 mod pending;
 mod query;
 pub mod server;
 
 pub use affected::{Affected, Change, Kind, affected, affected_indexes, affects_stored_data};
+pub use column_versions::{stamped_columns, uses_column_versions};
 pub use dependencies::{
     Collation, DEFAULT_COLLATION, Database, Library, Provider, REFRESH_VERSIONS, collations, databases,
     libraries, mark_as_mixed,

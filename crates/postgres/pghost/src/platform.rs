@@ -13,7 +13,7 @@ use anyhow::Context;
 use lakebed_locales::Locales;
 pub use record::{RECORD_FILE, Record};
 
-use crate::programs::{major_of, minor_of};
+use crate::programs::{has_column_versions, major_of, minor_of};
 use crate::requirements::library_directory;
 
 /// The version of each component.
@@ -29,7 +29,9 @@ pub const C_UTF8: &str = "C.UTF-8";
 pub const ICU: &str = "ICU";
 /// With the locales, these components decide the order of an index. Every host has a version of each.
 pub const ORDERING: [&str; 4] = [ARCHITECTURE, GLIBC, C_UTF8, ICU];
-/// The version of an extension's library.
+/// Postgres stamps composite values with a version of their type, and refuses those that an earlier release has written since.
+pub const COLUMN_VERSIONS: &str = "column versions";
+/// The version of an extension's library, and of [`COLUMN_VERSIONS`].
 pub const INSTALLED: &str = "installed";
 /// The version of a component that a host lacks.
 pub const ABSENT: &str = "none";
@@ -127,6 +129,9 @@ impl Host {
             }
         }
         let told = String::from_utf8_lossy(&output.stdout);
+        if has_column_versions(&told) {
+            components.insert(COLUMN_VERSIONS.to_owned(), INSTALLED.to_owned());
+        }
         Ok(Host {
             major: major_of(told.trim()).with_context(failed)?,
             minor: minor_of(&told).unwrap_or(0),

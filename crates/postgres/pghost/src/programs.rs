@@ -84,9 +84,32 @@ pub fn minor_of(told: &str) -> Option<u32> {
     told.split_whitespace().nth(2)?.split_once('.')?.1.parse().ok()
 }
 
+/// Whether a program that prints this for `--version` is of November 2026 or later, and so gives each column a version.
+pub fn has_column_versions(told: &str) -> bool {
+    let release = told.split_whitespace().nth(2).unwrap_or_default();
+    let major = release.split(|c: char| !c.is_ascii_digit()).next();
+    let first = match major.and_then(|major| major.parse::<u32>().ok()) {
+        Some(15) => 20,
+        Some(16) => 16,
+        Some(17) => 12,
+        Some(18) => 7,
+        Some(19) => 0,
+        other => return other > Some(19),
+    };
+    minor_of(told) >= Some(first)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn column_versions_begin_in_november_2026() {
+        let has =
+            |release: &str| has_column_versions(&format!("pg_dump (PostgreSQL) {release} (Debian 15.20-1)"));
+        assert!("15.20 16.16 17.12 18.7 18.10 19.0 20beta1".split(' ').all(has));
+        assert!(!"14.30 15.19 16.15 17.11 18.6 19rc1 unknown".split(' ').any(has));
+    }
 
     #[test]
     fn the_major_version_is_read_from_what_a_server_tells() {

@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 
 use anyhow::bail;
-use lakebed_pghost::platform::{ABSENT, Components, GLIBC, INSTALLED, LOCALE, Record, is_ordering, library};
+use lakebed_pghost::platform::{
+    ABSENT, COLUMN_VERSIONS, Components, GLIBC, INSTALLED, LOCALE, Record, is_ordering, library,
+};
 
 use crate::{MAJOR_VERSION, Uses};
 
@@ -159,12 +161,14 @@ impl<'a> Transition<'a> {
             }
         }
         // Every installation has this one, so without it the host's libraries are unknown.
-        if self.host.contains_key(&library("plpgsql")) {
-            let libraries = uses.components.iter().filter(|name| !orders(name));
-            needs.extend(libraries.map(|name| (name.clone(), INSTALLED.to_owned())));
-        } else {
-            needs.retain(|name, _| orders(name));
-        }
+        let has_libraries = self.host.contains_key(&library("plpgsql"));
+        let is_known = |name: &String| has_libraries || name == COLUMN_VERSIONS;
+        needs.retain(|name, _| orders(name) || is_known(name));
+        let installed = uses
+            .components
+            .iter()
+            .filter(|name| !orders(name) && is_known(name));
+        needs.extend(installed.map(|name| (name.clone(), INSTALLED.to_owned())));
         needs
     }
 
@@ -192,6 +196,11 @@ impl<'a> Transition<'a> {
             needs.get(name),
             self.host.get(name).map_or(ABSENT, String::as_str),
         ) {
+            _ if name == COLUMN_VERSIONS => {
+                "its composite types need a minor release of Postgres from November 2026 or later, \
+                because those cannot read the values that an earlier one writes"
+                    .to_owned()
+            }
             _ if !orders(name) => format!("the host lacks the extension {name}"),
             _ if self.is_interrupted() && self.suspect().contains(name) => {
                 format!("the rebuild after a change of {name} did not finish")

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Context;
 use lakebed_catalog::{self as catalog, Affected, Change, Collation, Query};
-use lakebed_pghost::platform::{ARCHITECTURE, Components, GLIBC, ICU, LOCALE, is_ordering, library};
+use lakebed_pghost::platform::{
+    ARCHITECTURE, COLUMN_VERSIONS, Components, GLIBC, ICU, LOCALE, is_ordering, library,
+};
 use serde::de::DeserializeOwned;
 
 use crate::rules::libc_locales;
@@ -122,6 +124,9 @@ impl Uses {
                     self.components.insert(library(file));
                 }
             }
+        }
+        if ask(server, &name, catalog::uses_column_versions()).await? {
+            self.components.insert(COLUMN_VERSIONS.to_owned());
         }
         self.collations.insert(name, collations);
         Ok(())

@@ -1,16 +1,17 @@
-//! Agents with different versions of ICU.
+//! Hosts with different collation libraries and releases of Postgres.
 
 use std::fs;
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
 use lakebed_pghost::platform::RECORD_FILE;
-use lakebed_pgtest::{Cluster, Stop, bin_dir, program, run, wait_long, wait_until};
+use lakebed_pgtest::{Cluster, Installation, Stop, bin_dir, program, run, wait_long, wait_until};
 use lakebed_proto::v1::controller_client::ControllerClient;
 use lakebed_proto::v1::pageserver_client::PageserverClient;
 use lakebed_proto::{connect, v1};
+use lakebed_tests::{Compute, Shape, Tier};
 use serde_json::{Value, json};
 
 use super::{Hosted, PASSWORD, value};
@@ -368,6 +369,45 @@ fn other_rules_for_a_locale_are_refused_although_glibc_is_the_same() {
     adopt(&cluster, "acme-main", &[]);
     assert!(is_intact(&cluster, "acme-main") && login().status.success());
     assert_eq!(cluster.sql("acme-main", insert), "75");
+}
+
+#[test]
+fn an_earlier_minor_release_writes_no_composite_value_of_a_later_one() {
+    let tier = Tier::start(&Shape::lean());
+    let earlier = Installation {
+        bin_dir: tier.home().join("earlier"),
+        ..Installation::default_15()
+    };
+    let postgres = earlier.bin_dir.join("postgres");
+    fs::create_dir(&earlier.bin_dir).unwrap();
+    let mut bytes = fs::read(bin_dir().join("postgres")).unwrap();
+    let told = b"postgres (PostgreSQL) 15.";
+    let minor = memchr::memmem::find(&bytes, told).unwrap() + told.len();
+    bytes[minor..minor + 2].copy_from_slice(b"18");
+    fs::write(&postgres, bytes).unwrap();
+    fs::set_permissions(&postgres, fs::Permissions::from_mode(0o755)).unwrap();
+    let start = |more: &[&str]| {
+        Compute::try_start(
+            &earlier,
+            &tier.connect("main"),
+            &tier.home().join("on-earlier"),
+            more,
+        )
+    };
+    for (change, is_refused) in [
+        ("create table t (a int); create extension tablefunc", false),
+        ("create table stored (nested t[])", true),
+        ("drop table stored; create type pair as (a int, b int)", true),
+    ] {
+        let compute = tier.compute("main", "on-later");
+        compute.sql(&[change]);
+        compute.stop();
+        match start(&[]) {
+            Ok(_) => assert!(!is_refused, "{change}"),
+            Err(why) => assert!(is_refused && why.contains("November 2026"), "{change}: {why}"),
+        }
+    }
+    start(&["--replica"]).unwrap();
 }
 
 /// Removes the record of `old/main` as a follower's feed does, without a term.

@@ -3,7 +3,7 @@
 use anyhow::ensure;
 use lakebed_ingest::rmgr;
 use lakebed_ingest::standby::StandbyRecord;
-use lakebed_pghost::platform::Record;
+use lakebed_pghost::platform::{COLUMN_VERSIONS, Record};
 use lakebed_survey::{Connections, Finding, Origin, Platform, Transition, Uses};
 use lakebed_wal::stream::RawRecord;
 
@@ -72,6 +72,8 @@ impl Guard {
         );
         let mut server = Connections::new(|database| login.session(database));
         let mut uses = Box::pin(Uses::read(&mut server)).await;
+        // Any release can read stamped values.
+        uses.components.remove(COLUMN_VERSIONS);
         if has_locks && self.is_foreign {
             uses.gap = Some("the primary is changing the schema".to_owned());
         }
