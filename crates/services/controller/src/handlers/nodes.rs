@@ -15,7 +15,7 @@ use lakebed_transport::version::{OLDEST_PROTOCOL, POSTGRES_19_PROTOCOL, PROTOCOL
 use lakebed_types::NodeId;
 use tonic::Status;
 
-use crate::base::controller::Controller;
+use crate::base::controller::{Controller, PROPOSE_TIMEOUT};
 use crate::base::environment::unix_micros;
 use crate::base::{Result, wire};
 use crate::work::{Log, Views};
@@ -90,13 +90,9 @@ pub async fn register_node(
     if is_first {
         controller.store_checked().await;
     }
-    // Not a refusal: the node keeps running, and is admitted after the recovery.
-    if let Standing::NeedsRecovery(reason) = controller.judge() {
-        controller.confirm_leadership().await?;
-        return Err(Status::unavailable(reason));
-    }
+    postpone_if_outdated(controller, controller.judge()).await?;
     if let Some(registration) = registration {
-        log.propose(registration).await?;
+        propose_for_node(controller, registration).await?;
         tracing::info!(%node, ?role, address, "node registered");
         controller
             .audit_own(
@@ -112,13 +108,29 @@ pub async fn register_node(
         state.cluster.is_some() && state.zone(node) != zone
     };
     if has_moved {
-        log.propose(Change::SetZone { node, zone }).await?;
+        propose_for_node(controller, Change::SetZone { node, zone }.into()).await?;
     }
     let state = controller.raft.state();
     Ok(v1::RegisterNodeResponse {
         protocol: protocol_in_use(&state),
         state: state.version().map(version_to_wire),
     })
+}
+
+/// Not a refusal: the node keeps running, and is admitted after the recovery.
+async fn postpone_if_outdated(controller: &Controller, standing: Standing) -> Result<()> {
+    if let Standing::NeedsRecovery(reason) = standing {
+        controller.confirm_leadership().await?;
+        return Err(Status::unavailable(reason));
+    }
+    Ok(())
+}
+
+/// [`Log::propose`] would refuse while the published standing lags behind a recovery, and the node would exit.
+async fn propose_for_node(controller: &Controller, command: Command) -> Result<()> {
+    postpone_if_outdated(controller, controller.checked_standing().await?).await?;
+    let proposed = controller.raft.propose(command, PROPOSE_TIMEOUT).await;
+    proposed.map(drop).map_err(wire::not_proposed)
 }
 
 pub async fn report_health(controller: &Controller, report: v1::HealthReport) -> Result<v1::HealthOrders> {
@@ -223,4 +235,51 @@ pub async fn rebalance(
         log.propose(Change::SetRebalancing { rebalancing: true }).await?;
     }
     Ok(v1::RebalanceResponse { moves })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ControllerConfig;
+
+    #[tokio::test]
+    async fn a_node_is_not_refused_between_a_recovery_and_the_leaders_new_standing() {
+        let home = tempfile::tempdir().unwrap();
+        let mut config = ControllerConfig::new(1, home.path().join("c"), "127.0.0.1:0".parse().unwrap());
+        config.raft_tick_ms = 1;
+        let controller = Controller::open(config).unwrap();
+        controller
+            .raft
+            .status()
+            .wait_for(|status| status.in_charge)
+            .await
+            .unwrap();
+        controller.initialize().await.unwrap();
+        controller
+            .change(Change::SetStore {
+                store: "memory:".to_owned(),
+            })
+            .await
+            .unwrap();
+        let report = v1::RegisterNodeRequest {
+            node_id: 1,
+            role: v1::NodeRole::Safekeeper.into(),
+            address: "127.0.0.1:1".to_owned(),
+            incarnation: 1,
+            protocol: PROTOCOL,
+            oldest_protocol: OLDEST_PROTOCOL,
+            ..Default::default()
+        };
+        controller
+            .standing
+            .send_replace(Standing::NeedsRecovery("outdated".to_owned()));
+        let postponed = register_node(&controller, report.clone()).await.unwrap_err();
+        assert_eq!(
+            (postponed.code(), postponed.message()),
+            (tonic::Code::Unavailable, "outdated")
+        );
+        controller.standing.send_replace(Standing::Active(0));
+        register_node(&controller, report).await.unwrap();
+        assert!(controller.raft.state().nodes.contains_key(&NodeId(1)));
+    }
 }
