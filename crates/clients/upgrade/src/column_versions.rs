@@ -35,24 +35,27 @@ pub(crate) async fn remove_if_unsupported(
     to: PgVersion,
 ) -> anyhow::Result<Option<String>> {
     let (old, new) = (&programs.job.old_bin, &programs.job.new_bin);
-    if has_versions(new, "postgres")? && has_versions(new, "pg_dump")? {
-        return Ok(None);
-    }
+    let outdated = match (has_versions(new, "postgres")?, has_versions(new, "pg_dump")?) {
+        (true, true) => return Ok(None),
+        (true, false) => format!("the pg_dump of Postgres {to}"),
+        (false, _) => format!("this release of Postgres {to}"),
+    };
     // Also if the old release has none: a later one may have written the branch.
     let query = lakebed_catalog::stamped_columns();
     for database in &globals.databases {
         let columns = query.parse(&programs.in_old(database, &[query.sql(), REMOVE]).await?)?;
         ensure!(
             columns.is_empty(),
-            "this release of Postgres {to} cannot keep the versions of composite types, so later releases could not read \
-             these columns in database {database} ({} in all): {}; install a minor release of November 2026 or later, with its pg_dump",
+            "{outdated} cannot keep the versions of composite types, so later releases could not read \
+             these columns in database {database} ({} in all): {}; install a minor release of November 2026 or later \
+             (16.16, 17.12, 18.7, 19.0), with its pg_dump",
             columns.len(),
             columns[..columns.len().min(MAX_NAMED)].join(", ")
         );
     }
     Ok(has_versions(old, "postgres")?.then(|| {
         format!(
-            "this release of Postgres {to}, or its pg_dump, does not know the column option pg_attver, which is left out; it may \
+            "{outdated} does not know the column option pg_attver, which is left out; it may \
              lack fixes that the old version has, so prefer its latest minor release"
         )
     }))

@@ -208,15 +208,20 @@ pub fn check_arrival(
     match &found.endpoint.agent {
         Some(present) if present == agent => Ok(true),
         Some(_) if !is_startable(found, is_held)? => Ok(false),
-        // After a failed precondition, `up` would start without the endpoint, and fence that compute.
-        Some(_) => match check_platform(agents, found, agent)
-            .and_then(|()| check_room(agents, found, agent, minimum(found)))
-        {
-            Err(error) if error.code() == Code::FailedPrecondition => {
-                Err(Status::resource_exhausted(error.message()))
+        Some(present) => {
+            // What is known of platforms may be stale, so it only protects a running compute.
+            let suits = match agents.may_run(present, found.name.as_str()) {
+                true => check_platform(agents, found, agent),
+                false => Ok(()),
+            };
+            match suits.and_then(|()| check_room(agents, found, agent, minimum(found))) {
+                // After a failed precondition, `up` would start without the endpoint, and fence that compute.
+                Err(error) if error.code() == Code::FailedPrecondition => {
+                    Err(Status::resource_exhausted(error.message()))
+                }
+                checked => checked.map(|()| true),
             }
-            checked => checked.map(|()| true),
-        },
+        }
         None => check_room(agents, found, agent, minimum(found)).map(|()| true),
     }
 }

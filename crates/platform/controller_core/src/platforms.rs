@@ -27,6 +27,8 @@ const MAX_ANCESTORS: usize = 16;
 const MAX_LISTED_AGENTS: usize = 16;
 /// The version of a component that a host does not have.
 const ABSENT: &str = "none";
+/// Only a writer needs this component, and agents of 0.4.0 do not report it.
+const COLUMN_VERSIONS: &str = "column versions";
 /// Every new tenant needs these, so they alone are worth no row while all agents have them.
 const COMMON: [&str; 2] = ["architecture", "C.UTF-8"];
 
@@ -57,16 +59,24 @@ fn key(found: Located<'_>) -> (TenantId, TimelineId, Option<u64>) {
     (found.tenant.0, found.timeline.0, lsn)
 }
 
+fn writes(found: Located<'_>) -> bool {
+    found.endpoint.mode == Mode::Primary
+}
+
 /// The first component that a host lacks.
-fn lack(host: &Host, needs: &Needs) -> Option<String> {
+fn lack(host: &Host, needs: &Needs, writes: bool) -> Option<String> {
     let Some(has) = host.get(&needs.major) else {
         return Some(format!("it does not have Postgres {}", needs.major));
     };
     let (name, needed) = needs
         .components
         .iter()
+        .filter(|(name, _)| *name != COLUMN_VERSIONS || writes && has.contains_key(*name))
         .find(|(name, needed)| has.get(*name).map_or(ABSENT, String::as_str) != *needed)?;
     Some(match has.get(name) {
+        _ if name == COLUMN_VERSIONS => {
+            "its Postgres is from before November 2026, and the branch has later composite types".to_owned()
+        }
         Some(version) => format!("the branch needs {name} {needed}, and the agent has {version}"),
         None => format!("it lacks the {name}"),
     })
@@ -93,12 +103,12 @@ impl Knowledge {
         self.hosts
             .get(agent)
             .zip(self.own(found))
-            .is_some_and(|(host, needs)| lack(host, needs).is_none())
+            .is_some_and(|(host, needs)| lack(host, needs, writes(found)).is_none())
     }
 
     /// Why an agent is known not to suit an endpoint.
     pub(crate) fn objection(&self, agent: &Name, found: Located<'_>) -> Option<String> {
-        lack(self.hosts.get(agent)?, self.own(found)?)
+        lack(self.hosts.get(agent)?, self.own(found)?, writes(found))
     }
 }
 
@@ -123,7 +133,7 @@ pub(crate) fn fit(agents: &Agents, agent: &Name, found: Located<'_>) -> Fit {
             Fit::Good
         };
     };
-    if needs.is_some_and(|needs| lack(host, needs).is_some()) {
+    if needs.is_some_and(|needs| lack(host, needs, writes(found)).is_some()) {
         let mut failed = agents
             .host_failures
             .get(found.name.as_str())
@@ -290,7 +300,7 @@ pub fn learn(
     rows.push((timeline, needs));
     rows.retain(|(id, needs)| match stored.get(*id) {
         Some(row) => row != needs,
-        None => is_particular(needs) || known.hosts.values().any(|host| lack(host, needs).is_some()),
+        None => is_particular(needs) || known.hosts.values().any(|host| lack(host, needs, true).is_some()),
     });
     rows.into_iter()
         .map(|(id, needs)| TableChange::Platform(tenant, id, needs))
@@ -351,7 +361,7 @@ pub(crate) fn cannot_run(
         return false;
     };
     match known.needs.get(&(tenant, timeline, None)) {
-        Some(needs) => lack(host, needs).is_some(),
+        Some(needs) => lack(host, needs, true).is_some(),
         None => state
             .cluster_of(tenant, timeline)
             .is_some_and(|cluster| !host.contains_key(&cluster.postgres_major.major())),
@@ -402,7 +412,9 @@ pub fn is_listed(agents: &Agents, state: &State, found: Located<'_>) -> bool {
 pub fn describe(agents: &Agents, found: Located<'_>) -> v1::PlatformNeeds {
     let needs = agents.platforms.likely(found).cloned().unwrap_or_default();
     let suitable = agents.platforms.hosts.iter().filter(|(agent, host)| {
-        agents.address(agent).is_some() && !agents.drains.contains(agent) && lack(host, &needs).is_none()
+        agents.address(agent).is_some()
+            && !agents.drains.contains(agent)
+            && lack(host, &needs, writes(found)).is_none()
     });
     let mut described = v1::PlatformNeeds::default();
     described.suitable_agents = suitable
@@ -420,6 +432,17 @@ pub fn describe(agents: &Agents, found: Located<'_>) -> v1::PlatformNeeds {
 mod tests {
     use super::*;
     use crate::endpoints::check_arrival;
+
+    #[test]
+    fn column_versions_count_only_for_writers_on_agents_that_report_them() {
+        let with = |version: &str| BTreeMap::from([(COLUMN_VERSIONS.to_owned(), version.to_owned())]);
+        let needs = Needs::new(15, with("installed"), Vec::new());
+        let lacks = |has, writes| lack(&[(15, has)].into(), &needs, writes).is_some();
+        assert!(lacks(with(ABSENT), true));
+        assert!(
+            !lacks(with(ABSENT), false) && !lacks(with("installed"), true) && !lacks(BTreeMap::new(), true)
+        );
+    }
 
     #[test]
     fn a_start_by_hand_takes_no_endpoint_to_an_agent_that_does_not_suit_it() {

@@ -30,6 +30,7 @@ pub const ICU: &str = "ICU";
 /// With the locales, these components decide the order of an index. Every host has a version of each.
 pub const ORDERING: [&str; 4] = [ARCHITECTURE, GLIBC, C_UTF8, ICU];
 /// Postgres stamps composite values with a version of their type, and refuses those that an earlier release has written since.
+/// Every host says [`INSTALLED`] or [`ABSENT`]. Without either, the record or report is of Lakebed 0.4.0 or earlier.
 pub const COLUMN_VERSIONS: &str = "column versions";
 /// The version of an extension's library, and of [`COLUMN_VERSIONS`].
 pub const INSTALLED: &str = "installed";
@@ -129,9 +130,12 @@ impl Host {
             }
         }
         let told = String::from_utf8_lossy(&output.stdout);
-        if has_column_versions(&told) {
-            components.insert(COLUMN_VERSIONS.to_owned(), INSTALLED.to_owned());
-        }
+        let versions = if has_column_versions(&told) {
+            INSTALLED
+        } else {
+            ABSENT
+        };
+        components.insert(COLUMN_VERSIONS.to_owned(), versions.to_owned());
         Ok(Host {
             major: major_of(told.trim()).with_context(failed)?,
             minor: minor_of(&told).unwrap_or(0),

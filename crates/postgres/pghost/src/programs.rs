@@ -81,7 +81,8 @@ pub(crate) fn major_of(told: &str) -> Option<u32> {
 
 /// The minor release in what a program prints for `--version`, as in `pg_dump (PostgreSQL) 18.1 (Debian 18.1-1)`.
 pub fn minor_of(told: &str) -> Option<u32> {
-    told.split_whitespace().nth(2)?.split_once('.')?.1.parse().ok()
+    let (_, rest) = told.split_whitespace().nth(2)?.split_once('.')?;
+    rest.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
 }
 
 /// Whether a program that prints this for `--version` is of November 2026 or later, and so gives each column a version.
@@ -107,7 +108,11 @@ mod tests {
     fn column_versions_begin_in_november_2026() {
         let has =
             |release: &str| has_column_versions(&format!("pg_dump (PostgreSQL) {release} (Debian 15.20-1)"));
-        assert!("15.20 16.16 17.12 18.7 18.10 19.0 20beta1".split(' ').all(has));
+        assert!(
+            "15.20 16.16 17.12-acme 18.7 18.10 19.0 20beta1"
+                .split(' ')
+                .all(has)
+        );
         assert!(!"14.30 15.19 16.15 17.11 18.6 19rc1 unknown".split(' ').any(has));
     }
 

@@ -104,6 +104,7 @@ impl<'a> Transition<'a> {
         self.record.is_some_and(|record| {
             !record.is_changing
                 && !self.adds_locale()
+                && !self.may_lose_column_versions()
                 && record
                     .components
                     .iter()
@@ -127,6 +128,29 @@ impl<'a> Transition<'a> {
         let mut locales = self.host.keys().filter(|name| name.starts_with(LOCALE));
         self.record
             .is_some_and(|record| locales.any(|name| !record.components.contains_key(name)))
+    }
+
+    /// Whether the record, and the host, are known to lack column versions.
+    fn lack_column_versions(self) -> (bool, bool) {
+        let lacks = |platform: &Components| {
+            platform
+                .get(COLUMN_VERSIONS)
+                .is_some_and(|version| version == ABSENT)
+        };
+        (
+            self.record.is_some_and(|record| lacks(&record.components)),
+            lacks(self.host),
+        )
+    }
+
+    /// Whether the host lacks column versions, and the last writer may have had them.
+    pub fn may_lose_column_versions(self) -> bool {
+        self.lack_column_versions() == (false, true)
+    }
+
+    /// Whether the record must stop denying column versions before clients write.
+    pub fn gains_column_versions(self) -> bool {
+        self.lack_column_versions() == (true, false)
     }
 
     /// See [`Record::suspect`].
@@ -161,14 +185,18 @@ impl<'a> Transition<'a> {
             }
         }
         // Every installation has this one, so without it the host's libraries are unknown.
-        let has_libraries = self.host.contains_key(&library("plpgsql"));
-        let is_known = |name: &String| has_libraries || name == COLUMN_VERSIONS;
-        needs.retain(|name, _| orders(name) || is_known(name));
-        let installed = uses
-            .components
-            .iter()
-            .filter(|name| !orders(name) && is_known(name));
-        needs.extend(installed.map(|name| (name.clone(), INSTALLED.to_owned())));
+        if self.host.contains_key(&library("plpgsql")) {
+            let libraries = uses.components.iter().filter(|name| !orders(name));
+            needs.extend(libraries.map(|name| (name.clone(), INSTALLED.to_owned())));
+        } else {
+            needs.retain(|name, _| orders(name));
+        }
+        let had_versions = written
+            .get(COLUMN_VERSIONS)
+            .is_some_and(|version| version == INSTALLED);
+        if uses.may_use(COLUMN_VERSIONS) || uses.gap.is_some() && had_versions {
+            needs.insert(COLUMN_VERSIONS.to_owned(), INSTALLED.to_owned());
+        }
         needs
     }
 
@@ -176,6 +204,8 @@ impl<'a> Transition<'a> {
     pub fn conflicts(self, uses: &Uses) -> BTreeSet<String> {
         let mut needs = self.needs(uses);
         needs.retain(|name, version| self.host.get(name) != Some(version));
+        // The host of an earlier agent does not tell.
+        needs.retain(|name, _| name != COLUMN_VERSIONS || self.host.contains_key(name));
         // Another glibc has other locales, which need no mention.
         if needs.contains_key(GLIBC) {
             needs.retain(|name, _| !(name.starts_with(LOCALE) && self.host.contains_key(name)));
@@ -192,15 +222,13 @@ impl<'a> Transition<'a> {
     /// Describes what is wrong with each of these components.
     pub fn differences(self, uses: &Uses, components: &BTreeSet<String>) -> Vec<String> {
         let needs = self.needs(uses);
-        let describe = |name: &String| match (
+        let describe = |name: &String| {
+            match (
             needs.get(name),
             self.host.get(name).map_or(ABSENT, String::as_str),
         ) {
-            _ if name == COLUMN_VERSIONS => {
-                "its composite types need a minor release of Postgres from November 2026 or later, \
-                because those cannot read the values that an earlier one writes"
-                    .to_owned()
-            }
+            _ if name == COLUMN_VERSIONS => "its composite types need a minor release of Postgres from November 2026 or later \
+                (15.20, 16.16, 17.12, 18.7, 19.0), and values written on this earlier one would become unreadable".to_owned(),
             _ if !orders(name) => format!("the host lacks the extension {name}"),
             _ if self.is_interrupted() && self.suspect().contains(name) => {
                 format!("the rebuild after a change of {name} did not finish")
@@ -209,6 +237,7 @@ impl<'a> Transition<'a> {
                 format!("the data was written with {name} {needed}, and the host has {has}")
             }
             _ => format!("{name} has changed without a rebuild"),
+        }
         };
         components.iter().map(describe).collect()
     }
@@ -219,6 +248,8 @@ impl<'a> Transition<'a> {
         (after.components, after.suspect) = (self.host.clone(), self.to_rebuild(uses));
         let can_rebuild = uses.gap.is_none() && conflicts.iter().all(|name| orders(name));
         match mode {
+            // No rebuild repairs the values, and nothing would remember the need for it.
+            _ if conflicts.contains(COLUMN_VERSIONS) => return Decision::Refuse(conflicts),
             Mode::Refuse if !conflicts.is_empty() => return Decision::Refuse(conflicts),
             Mode::Rebuild if !can_rebuild && !after.suspect.is_empty() => {
                 return Decision::Refuse(after.suspect);
@@ -338,6 +369,42 @@ mod tests {
         running.is_unrecorded = false;
         running.suspect.insert(ICU.to_owned());
         assert!(!running.has_adopted(&host("72"), &uses(&[ICU])));
+    }
+
+    #[test]
+    fn a_host_without_column_versions_is_trusted_only_by_a_record_of_such_a_host() {
+        let with = |version: Option<&str>| {
+            let mut components = host("72");
+            components.extend(version.map(|version| (COLUMN_VERSIONS.to_owned(), version.to_owned())));
+            components
+        };
+        let (mut gap, stamped) = (uses(&[]), uses(&[COLUMN_VERSIONS]));
+        gap.gap = Some(String::new());
+        let (later, earlier) = (Some(INSTALLED), Some(ABSENT));
+        for (written, has, uses, expected) in [
+            (None, earlier, &stamped, "refused"),
+            (later, earlier, &stamped, "refused"),
+            (later, earlier, &gap, "refused"),
+            (later, earlier, &uses(&[]), "noted"),
+            (later, None, &stamped, "noted"),
+            (earlier, later, &gap, "stored"),
+            (earlier, earlier, &stamped, "harmless"),
+            (None, later, &stamped, "harmless"),
+        ] {
+            let (mut record, host) = (Record::default(), with(has));
+            record.components = with(written);
+            let transition = Transition::new(Some(&record), &host);
+            let outcome = match transition.decide(uses, Mode::Refuse) {
+                _ if transition.is_harmless() => "harmless",
+                Decision::Refuse(_) => "refused",
+                Decision::Note(_) if transition.gains_column_versions() => "stored",
+                Decision::Note(_) => "noted",
+                other => panic!("{other:?}"),
+            };
+            assert_eq!(outcome, expected, "{written:?} on {has:?}");
+            let forced = transition.decide(uses, Mode::NoRebuild);
+            assert!(outcome != "refused" || matches!(forced, Decision::Refuse(_)));
+        }
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use lakebed_catalog::Affected;
-use lakebed_pghost::platform::{ARCHITECTURE, Components, Host, Record, is_ordering};
+use lakebed_pghost::platform::{ARCHITECTURE, COLUMN_VERSIONS, Components, Host, Record, is_ordering};
 use serde::{Deserialize, Serialize};
 
 use crate::{Transition, Uses};
@@ -32,10 +32,10 @@ pub struct Platform {
 }
 
 impl Platform {
-    /// The components of a host that decide the order of indexes.
+    /// The components of a host that decide the order of indexes, and whether it has column versions.
     pub fn running(host: &Host, suspect: BTreeSet<String>) -> Platform {
         let mut components = host.components.clone();
-        components.retain(|name, _| is_ordering(name));
+        components.retain(|name, _| is_ordering(name) || name == COLUMN_VERSIONS);
         Platform {
             major: host.major,
             components,

@@ -8,6 +8,7 @@ pub(crate) mod upgraded;
 
 use std::collections::BTreeSet;
 
+use lakebed_pghost::platform::COLUMN_VERSIONS;
 use lakebed_proto::reason::Reason;
 use lakebed_survey::{FINDING_FILE, Finding, Transition, Uses};
 
@@ -36,6 +37,10 @@ fn refusal(
     uses: &Uses,
     remedy: &str,
 ) -> anyhow::Error {
+    let remedy = match components.contains(COLUMN_VERSIONS) {
+        true => "install such a release",
+        false => remedy,
+    };
     let gap = uses
         .gap
         .iter()

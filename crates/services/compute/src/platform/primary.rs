@@ -141,7 +141,10 @@ impl Check<'_> {
                 if !transition.is_recorded() {
                     Survey::publish(instance, &record, finding, notices.clone());
                 }
-                self.note(&record).await;
+                match transition.gains_column_versions() {
+                    true => self.store(server, &record).await?,
+                    false => self.note(&record).await,
+                }
                 return Ok(Platform::running(host, record.suspect));
             }
             Decision::Change { during, after } => (during, after),

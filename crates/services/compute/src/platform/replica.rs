@@ -72,12 +72,12 @@ impl Guard {
         );
         let mut server = Connections::new(|database| login.session(database));
         let mut uses = Box::pin(Uses::read(&mut server)).await;
-        // Any release can read stamped values.
-        uses.components.remove(COLUMN_VERSIONS);
         if has_locks && self.is_foreign {
             uses.gap = Some("the primary is changing the schema".to_owned());
         }
-        let conflicts = transition.conflicts(&uses);
+        let mut conflicts = transition.conflicts(&uses);
+        // Any release can read stamped values.
+        conflicts.remove(COLUMN_VERSIONS);
         if !conflicts.is_empty() {
             publish(instance, &Finding::new(host.major, transition, &uses, &[]));
             return Err(refusal(instance, (transition, &conflicts), &uses, REMEDY));

@@ -114,7 +114,9 @@ pub(in crate::endpoints) async fn check_successor(common: &Common, run: &Run) ->
         return Ok(());
     };
     let target = successor(common, run, platform.major).await?;
-    if Transition::new(Some(&platform.record()), &target).reorders() {
+    let (record, writes) = (platform.record(), run.endpoint().mode() == EndpointMode::Primary);
+    let transition = Transition::new(Some(&record), &target);
+    if transition.reorders() || writes && transition.may_lose_column_versions() {
         let (_, conflicts) = compare(run, &platform, &target).await?;
         ensure!(
             conflicts.is_empty(),
