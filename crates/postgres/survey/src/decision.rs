@@ -12,6 +12,9 @@ use crate::{MAJOR_VERSION, Uses};
 /// In the environment of a primary: its [`Mode`].
 pub const ADOPT_VARIABLE: &str = "LAKEBED_ADOPT_PLATFORM";
 
+const EARLIER_RELEASE: &str = "its composite types need a minor release of Postgres from November 2026 or later \
+    (15.20, 16.16, 17.12, 18.7, 19.0), and values written on this earlier one would become unreadable";
+
 /// What to do if the branch depends on something that differs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -222,13 +225,11 @@ impl<'a> Transition<'a> {
     /// Describes what is wrong with each of these components.
     pub fn differences(self, uses: &Uses, components: &BTreeSet<String>) -> Vec<String> {
         let needs = self.needs(uses);
-        let describe = |name: &String| {
-            match (
+        let describe = |name: &String| match (
             needs.get(name),
             self.host.get(name).map_or(ABSENT, String::as_str),
         ) {
-            _ if name == COLUMN_VERSIONS => "its composite types need a minor release of Postgres from November 2026 or later \
-                (15.20, 16.16, 17.12, 18.7, 19.0), and values written on this earlier one would become unreadable".to_owned(),
+            _ if name == COLUMN_VERSIONS => EARLIER_RELEASE.to_owned(),
             _ if !orders(name) => format!("the host lacks the extension {name}"),
             _ if self.is_interrupted() && self.suspect().contains(name) => {
                 format!("the rebuild after a change of {name} did not finish")
@@ -237,7 +238,6 @@ impl<'a> Transition<'a> {
                 format!("the data was written with {name} {needed}, and the host has {has}")
             }
             _ => format!("{name} has changed without a rebuild"),
-        }
         };
         components.iter().map(describe).collect()
     }
