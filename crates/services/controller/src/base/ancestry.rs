@@ -1,14 +1,15 @@
 //! A resolved branch's source, and the branch whose backup it is. They are gRPC metadata, so that `BranchInfo` keeps its fields.
 
-use lakebed_placement::State;
 use lakebed_proto::metadata::{BACKUP_OF, SOURCE};
 use lakebed_proto::v1;
 use lakebed_types::TimelineId;
 use tonic::Response;
 
+use super::raft_node::Applied;
+
 const HEADERS: [&str; 2] = [SOURCE, BACKUP_OF];
 
-pub(crate) fn respond(state: &State, branch: v1::BranchInfo) -> Response<v1::BranchInfo> {
+pub(crate) fn respond(state: &Applied<'_>, branch: v1::BranchInfo) -> Response<v1::BranchInfo> {
     let timeline = branch
         .timeline
         .as_ref()

@@ -134,7 +134,7 @@ impl Oidc {
         let Some(controller) = self.controller.upgrade() else {
             return Vec::new();
         };
-        let state = controller.raft.state();
+        let state = controller.raft.applied();
         let grant = |value: &Value| {
             let (role, tenant) = self.roles.get(value.as_str()?)?;
             let tenant = match tenant {
