@@ -10,7 +10,7 @@ use crate::index::{Agenda, Index};
 use crate::{Condition, Conditions, Observed, State};
 
 /// Planning blocks the log, so a new leader plans this many tenants at a time.
-const BATCH: usize = 256;
+const BATCH: usize = 32;
 
 /// What one scheduler has been told.
 #[derive(Debug, Default)]
