@@ -3,6 +3,7 @@
 //! The rows only guide placement and warnings. A compute checks the branch's own record, so a missing or stale row is safe.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use lakebed_types::{TenantId, TimelineId};
 use serde::{Deserialize, Serialize};
@@ -12,6 +13,8 @@ use crate::{Outcome, Rejection, State};
 
 const MAX_COMPONENTS: usize = 64;
 const MAX_TEXT_BYTES: usize = 80;
+/// A new row is compared with this many others. IDs are random, so the first rows have the common values.
+const SAMPLE: usize = 16;
 
 /// What the data of one timeline depends on.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,19 +43,41 @@ impl Needs {
     }
 }
 
-/// At most one row for each timeline.
+/// At most one row for each timeline. Most have equal needs, which they share in memory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Platforms(BTreeMap<TimelineId, (TenantId, Needs)>);
+#[serde(from = "BTreeMap<TimelineId, (TenantId, Needs)>")]
+pub struct Platforms(BTreeMap<TimelineId, (TenantId, Arc<Needs>)>);
+
+impl From<BTreeMap<TimelineId, (TenantId, Needs)>> for Platforms {
+    fn from(rows: BTreeMap<TimelineId, (TenantId, Needs)>) -> Platforms {
+        let mut table = Platforms::default();
+        for (timeline, (tenant, needs)) in rows {
+            table.0.insert(timeline, (tenant, table.share(needs)));
+        }
+        table
+    }
+}
 
 impl Platforms {
     /// The row of a timeline.
     pub fn get(&self, timeline: TimelineId) -> Option<&Needs> {
-        self.0.get(&timeline).map(|(_, needs)| needs)
+        self.0.get(&timeline).map(|(_, needs)| &**needs)
     }
 
     /// All rows.
     pub fn iter(&self) -> impl Iterator<Item = ((TenantId, TimelineId), &Needs)> {
+        self.shared().map(|(key, needs)| (key, &**needs))
+    }
+
+    /// As [`iter`](Self::iter), for a caller that keeps them.
+    pub fn shared(&self) -> impl Iterator<Item = ((TenantId, TimelineId), &Arc<Needs>)> {
         self.0.iter().map(|(id, (tenant, needs))| ((*tenant, *id), needs))
+    }
+
+    /// Returns these needs, in the memory of an equal row if it finds one.
+    pub fn share(&self, needs: Needs) -> Arc<Needs> {
+        let equal = self.0.values().take(SAMPLE).find(|(_, known)| **known == needs);
+        equal.map_or_else(|| Arc::new(needs), |(_, known)| known.clone())
     }
 
     pub(crate) fn apply(
@@ -65,7 +90,7 @@ impl Platforms {
         if self.get(timeline) == Some(&needs) {
             return Ok(Outcome::Unchanged);
         }
-        self.0.insert(timeline, (tenant, needs));
+        self.0.insert(timeline, (tenant, self.share(needs)));
         Ok(Outcome::Applied)
     }
 
@@ -77,5 +102,23 @@ impl Platforms {
 
     pub(crate) fn absorb(&mut self, other: Platforms) {
         self.0.extend(other.0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn equal_rows_share_their_memory_and_keep_their_stored_form() {
+        let row = |number: u8| {
+            let needs = Needs::new(15 + u32::from(number % 2), BTreeMap::new(), Vec::new());
+            (TimelineId([number; 16]), (TenantId([1; 16]), needs))
+        };
+        let stored = serde_json::to_string(&BTreeMap::from_iter((0..100).map(row))).unwrap();
+        let table: Platforms = serde_json::from_str(&stored).unwrap();
+        let copies = BTreeSet::from_iter(table.shared().map(|(_, needs)| Arc::as_ptr(needs)));
+        assert_eq!(copies.len(), 2);
+        assert_eq!(serde_json::to_string(&table).unwrap(), stored);
     }
 }

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::sync::Arc;
 use std::time::Duration;
 
 use lakebed_placement::endpoint::{EndpointChange, Located, Mode};
@@ -43,7 +44,7 @@ pub(crate) struct Knowledge {
     minors: BTreeMap<Name, BTreeMap<u32, u32>>,
     pub(crate) agents_differ: bool,
     /// With the LSN of a fixed endpoint, whose past may have had another platform.
-    needs: BTreeMap<(TenantId, TimelineId, Option<u64>), Needs>,
+    needs: BTreeMap<(TenantId, TimelineId, Option<u64>), Arc<Needs>>,
     /// By endpoint: the agent whose platform it is adopting, and when that was last heard.
     pins: BTreeMap<String, (Name, Duration)>,
     swept: Option<Duration>,
@@ -84,7 +85,7 @@ fn lack(host: &Host, needs: &Needs, writes: bool) -> Option<String> {
 
 impl Knowledge {
     fn own(&self, found: Located<'_>) -> Option<&Needs> {
-        self.needs.get(&key(found))
+        self.needs.get(&key(found)).map(Arc::as_ref)
     }
 
     /// A branch that has not reported yet probably needs what its ancestors do.
@@ -94,7 +95,7 @@ impl Knowledge {
         self.own(found).or_else(|| {
             lineage
                 .take(MAX_ANCESTORS)
-                .find_map(|id| self.needs.get(&(tenant, id, None)))
+                .find_map(|id| self.needs.get(&(tenant, id, None)).map(Arc::as_ref))
         })
     }
 
@@ -213,7 +214,7 @@ pub fn report(
             .is_none_or(|(last, at)| last != inputs || revision >= at + known.needs.len() as u64 / 8)
     {
         known.read = Some((inputs, revision));
-        for ((tenant, timeline), needs) in stored.iter() {
+        for ((tenant, timeline), needs) in stored.shared() {
             known
                 .needs
                 .entry((tenant, timeline, None))
@@ -281,7 +282,11 @@ pub fn learn(
     {
         return Vec::new();
     }
-    let needs = Needs::new(reported.postgres_major, reported.components, reported.suspect);
+    let needs = stored.share(Needs::new(
+        reported.postgres_major,
+        reported.components,
+        reported.suspect,
+    ));
     let before = known.needs.insert(key(found), needs.clone());
     if lsn.is_some() {
         return Vec::new();
@@ -299,11 +304,11 @@ pub fn learn(
     }
     rows.push((timeline, needs));
     rows.retain(|(id, needs)| match stored.get(*id) {
-        Some(row) => row != needs,
+        Some(row) => *row != **needs,
         None => is_particular(needs) || known.hosts.values().any(|host| lack(host, needs, true).is_some()),
     });
     rows.into_iter()
-        .map(|(id, needs)| TableChange::Platform(tenant, id, needs))
+        .map(|(id, needs)| TableChange::Platform(tenant, id, Arc::unwrap_or_clone(needs)))
         .collect()
 }
 
@@ -461,7 +466,7 @@ mod tests {
         agents
             .platforms
             .needs
-            .insert(key(found), Needs::new(17, BTreeMap::new(), Vec::new()));
+            .insert(key(found), Needs::new(17, BTreeMap::new(), Vec::new()).into());
         for (major, is_refused) in [(15, true), (17, false)] {
             agents
                 .platforms
