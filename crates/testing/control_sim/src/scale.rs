@@ -43,14 +43,19 @@ pub struct Comparison([Run; 2]);
 
 /// Measures two clusters with these numbers of branches, rounded up to a multiple of 50.
 pub fn compare(sizes: [usize; 2]) -> Comparison {
+    compare_with(sizes, true)
+}
+
+/// If `is_timed`, the clock runs in real time from an election until its wakes are served. Other runs are repeatable.
+fn compare_with(sizes: [usize; 2], is_timed: bool) -> Comparison {
     let template = aged::template();
     Comparison(sizes.map(|branches| {
         let copies = branches.div_ceil(TENANTS * BRANCHES).max(1);
-        lean::simulate(0, measure(aged::multiply(&template, copies), copies))
+        lean::simulate(0, measure(aged::multiply(&template, copies), copies, is_timed))
     }))
 }
 
-async fn measure(state: Replicated, copies: usize) -> Run {
+async fn measure(state: Replicated, copies: usize, is_timed: bool) -> Run {
     sleep(Duration::from_micros(state.state().clock_unix_micros as u64)).await;
     let sleepers = aged::sleepers(state.state());
     // The copy fills the memory that decoding has freed, which would hide the leader's.
@@ -61,7 +66,7 @@ async fn measure(state: Replicated, copies: usize) -> Run {
     let resident_bytes = cost::resident_bytes() - before - (Cost::now().stored_bytes - stored);
     let steady = requests(copies).await;
     let mut others = reads().await;
-    others.extend(change_leader(sleepers).await);
+    others.extend(change_leader(sleepers, is_timed).await);
     Run {
         branches: copies * TENANTS * BRANCHES,
         steady,
@@ -164,11 +169,13 @@ async fn reads() -> Rows {
     ]
 }
 
-async fn change_leader([woken, unused]: [String; 2]) -> Rows {
-    // The model's election copies the state, which a real follower already has.
+async fn change_leader([woken, unused]: [String; 2], is_timed: bool) -> Rows {
+    // A real follower already has the state and its snapshot.
     cost::label("setup");
     site(|s| s.elect(Duration::ZERO));
+    site(|s| s.group.leader().log.take_snapshot());
     cost::label("election");
+    is_timed.then(tokio::time::resume);
     let began = Cost::now();
     let wake = async |endpoint: &str| {
         while let Err(status) = lean::wake(endpoint).await {
@@ -180,6 +187,7 @@ async fn change_leader([woken, unused]: [String; 2]) -> Rows {
         served
     };
     let (later, first) = join(wake(&woken), wake(&unused)).await;
+    is_timed.then(tokio::time::pause);
     settle().await;
     let ends = [
         ("new leader: later wake", later),
@@ -228,7 +236,7 @@ impl fmt::Display for Comparison {
 fn traffic_does_not_grow_with_the_cluster() {
     let sizes = std::env::var("LAKEBED_SCALE_BRANCHES").unwrap_or("100,3000".to_owned());
     let (few, many) = sizes.split_once(',').expect("SMALL,LARGE");
-    let comparison = compare([few, many].map(|size| size.parse().unwrap()));
+    let comparison = compare_with([few, many].map(|size| size.parse().unwrap()), false);
     println!("{comparison}");
     let ([small, large], mut grown) = (&comparison.0, Vec::new());
     for ((name, small), (_, large)) in small.steady.iter().zip(&large.steady) {

@@ -10,7 +10,7 @@ use crate::site::{Site, site};
 
 pub const COLUMNS: [&str; 7] = [
     "processor ms",
-    "simulated ms",
+    "elapsed ms",
     "calls",
     "bytes sent",
     "bytes received",
@@ -22,7 +22,7 @@ pub const COLUMNS: [&str; 7] = [
 #[derive(Clone, Copy, Default)]
 pub struct Cost {
     pub processor_millis: f64,
-    /// Simulated time, in which computing takes none.
+    /// Simulated time, in which computing takes none, except before the wakes of a new leader.
     pub millis: f64,
     /// To nodes and agents.
     pub calls: f64,

@@ -76,6 +76,11 @@ impl ModelledLog {
         self.publish(|status| status.applied += 1);
     }
 
+    /// Encodes the state. A real member has done that before it leads.
+    pub fn take_snapshot(&self) {
+        let _ = self.machine.encode();
+    }
+
     /// Changes the status.
     pub fn publish(&self, change: impl FnOnce(&mut RaftStatus)) {
         self.published.update(change);
