@@ -227,7 +227,17 @@ pub fn join(tenant: Option<&str>, branch: &str) -> anyhow::Result<(String, Strin
 /// The tenant to which the caller's credential is limited. The only tenant of a cluster does not count: a script that
 /// relied on it would fail when a second one is created.
 async fn tenant_of_credential(controller: &mut Client) -> anyhow::Result<String> {
-    if status::get(controller).await?.limited
+    // The whole status would visit every timeline.
+    let brief = lakebed_proto::v1::GetControllerStatusRequest {
+        addresses_only: true,
+        ..Default::default()
+    };
+    if controller
+        .get_status(brief)
+        .await
+        .map_err(told)?
+        .into_inner()
+        .limited
         && let [tenant] = &listing::tenants(controller, false).await.map_err(told)?[..]
     {
         return Ok(tenant.name.clone());
