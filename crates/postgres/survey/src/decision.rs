@@ -104,10 +104,14 @@ impl<'a> Transition<'a> {
 
     /// Whether the host suits the branch whatever that uses.
     pub fn is_harmless(self) -> bool {
+        self.is_harmless_to_read() && !self.may_lose_column_versions()
+    }
+
+    /// As [`is_harmless`](Self::is_harmless), for a compute that writes nothing.
+    pub fn is_harmless_to_read(self) -> bool {
         self.record.is_some_and(|record| {
             !record.is_changing
                 && !self.adds_locale()
-                && !self.may_lose_column_versions()
                 && record
                     .components
                     .iter()
@@ -246,10 +250,19 @@ impl<'a> Transition<'a> {
     pub fn decide(self, uses: &Uses, mode: Mode) -> Decision {
         let (conflicts, mut after) = (self.conflicts(uses), Record::default());
         (after.components, after.suspect) = (self.host.clone(), self.to_rebuild(uses));
+        if uses.gap.is_some() && self.may_lose_column_versions() {
+            // The next start must look again.
+            after.components.remove(COLUMN_VERSIONS);
+        }
         let can_rebuild = uses.gap.is_none() && conflicts.iter().all(|name| orders(name));
         match mode {
             // No rebuild repairs the values, and nothing would remember the need for it.
             _ if conflicts.contains(COLUMN_VERSIONS) => return Decision::Refuse(conflicts),
+            // Nothing else has changed, and the record has accepted whatever else the catalogs show.
+            Mode::Refuse if self.may_lose_column_versions() && self.is_harmless_to_read() => {
+                after.suspect = self.suspect();
+                return Decision::Note(after);
+            }
             Mode::Refuse if !conflicts.is_empty() => return Decision::Refuse(conflicts),
             Mode::Rebuild if !can_rebuild && !after.suspect.is_empty() => {
                 return Decision::Refuse(after.suspect);
@@ -386,6 +399,8 @@ mod tests {
             (later, earlier, &stamped, "refused"),
             (later, earlier, &gap, "refused"),
             (later, earlier, &uses(&[]), "noted"),
+            (None, earlier, &uses(&["library missing"]), "noted"),
+            (None, earlier, &gap, "unknown"),
             (later, None, &stamped, "noted"),
             (earlier, later, &gap, "stored"),
             (earlier, earlier, &stamped, "harmless"),
@@ -398,6 +413,7 @@ mod tests {
                 _ if transition.is_harmless() => "harmless",
                 Decision::Refuse(_) => "refused",
                 Decision::Note(_) if transition.gains_column_versions() => "stored",
+                Decision::Note(after) if after.components != host => "unknown",
                 Decision::Note(_) => "noted",
                 other => panic!("{other:?}"),
             };

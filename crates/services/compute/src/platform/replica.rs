@@ -62,7 +62,7 @@ impl Guard {
         let host = instance.host();
         let transition = Transition::new(record, &host.components);
         let platform = Platform::running(host, transition.suspect());
-        if transition.is_harmless() {
+        if transition.is_harmless_to_read() {
             return Ok((platform, Vec::new()));
         }
         let login = Login::new(

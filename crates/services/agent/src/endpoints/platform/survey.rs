@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
-use lakebed_pghost::platform::{Components, Host};
+use lakebed_pghost::platform::{COLUMN_VERSIONS, Components, Host};
 use lakebed_proto::v1::{self, EndpointMode};
 use lakebed_survey::{Connections, Finding, Platform, Transition, Uses};
 use lakebed_types::PgVersion;
@@ -116,11 +116,18 @@ pub(in crate::endpoints) async fn check_successor(common: &Common, run: &Run) ->
     let target = successor(common, run, platform.major).await?;
     let (record, writes) = (platform.record(), run.endpoint().mode() == EndpointMode::Primary);
     let transition = Transition::new(Some(&record), &target);
-    if transition.reorders() || writes && transition.may_lose_column_versions() {
+    // A compute of 0.4.0 does not tell whether it has them.
+    let is_downgrade =
+        writes && transition.may_lose_column_versions() && record.components.contains_key(COLUMN_VERSIONS);
+    if transition.reorders() || is_downgrade {
+        let remedy = match is_downgrade {
+            true => "install the later minor release again",
+            false => "run `lakebed platform adopt`",
+        };
         let (_, conflicts) = compare(run, &platform, &target).await?;
         ensure!(
             conflicts.is_empty(),
-            "{}; use another agent, or run `lakebed platform adopt`",
+            "{}; use another agent, or {remedy}",
             conflicts.join("; ")
         );
     }
