@@ -176,6 +176,7 @@ async fn change_leader([woken, unused]: [String; 2], is_timed: bool) -> Rows {
     site(|s| s.group.leader().log.take_snapshot());
     cost::label("election");
     is_timed.then(tokio::time::resume);
+    lean::repeat_heartbeats();
     let began = Cost::now();
     let wake = async |endpoint: &str| {
         while let Err(status) = lean::wake(endpoint).await {

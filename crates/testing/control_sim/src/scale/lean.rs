@@ -28,6 +28,7 @@ use crate::{group, network, nodes, sickness, timelines};
 pub const POSTGRES_MAJOR: u32 = 17;
 /// As within a region. The usual random delays would blur the counts.
 const ROUND_TRIP: Duration = Duration::from_millis(1);
+const RETRY: Duration = Duration::from_millis(200);
 const STORE_TIME: Duration = Duration::from_millis(20);
 
 #[derive(Default)]
@@ -95,6 +96,16 @@ pub(super) fn form() {
         });
     }
     sickness::start();
+}
+
+/// The heartbeats that found no leader. Agents repeat them after [`RETRY`].
+pub(super) fn repeat_heartbeats() {
+    for agent in AGENTS {
+        tokio::spawn(async move {
+            sleep(RETRY).await;
+            let _ = send_heartbeat(agent).await;
+        });
+    }
 }
 
 /// An agent's call to the controllers.
