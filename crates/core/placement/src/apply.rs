@@ -498,23 +498,6 @@ impl Draft<'_> {
         self.put(id, None);
         Ok(Outcome::Applied)
     }
-
-    pub(crate) fn tenant_mut(&mut self, id: TenantId) -> Result<&mut Tenant, Rejection> {
-        self.get_mut(id)
-            .ok_or_else(|| Rejection::NoTenant(id.to_string()))
-    }
-
-    pub(crate) fn timeline_mut(
-        &mut self,
-        id: TenantId,
-        timeline: TimelineId,
-    ) -> Result<&mut Timeline, Rejection> {
-        let tenant = self.tenant_mut(id)?;
-        tenant
-            .timelines
-            .get_mut(&timeline)
-            .ok_or(Rejection::NoTimeline(timeline))
-    }
 }
 
 fn importing_root(safekeepers: BTreeSet<NodeId>, created_unix_micros: i64) -> Timeline {

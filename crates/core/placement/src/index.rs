@@ -1,13 +1,15 @@
 //! What follows from the state and is kept current entry by entry, so that a command costs what it changes.
 //!
 //! ```text
-//!  entry ─► draft ─► changed tenants ─► Index: names, IDs, and the order of changes ─► an Agenda for each loop
+//!  entry ─► draft ─► changed timelines ─► Index: names, IDs, and the order of changes ─► an Agenda for each loop
 //! ```
 //!
-//! The unit of change is the tenant. Nothing here is stored, and the functions that take only a [`State`] give the same results.
+//! Agendas hear of tenants; the lookups and the reconciler also of their timelines. Nothing here is stored, and the functions
+//! that take only a [`State`] give the same results.
 
 mod agenda;
 mod draft;
+mod part;
 #[cfg(test)]
 mod tests;
 
@@ -18,7 +20,9 @@ use lakebed_types::{TenantId, TimelineId};
 use crate::endpoint::{EndpointName, Located};
 use crate::{Name, State, StateVersion, Tenant};
 pub use agenda::Agenda;
-pub(crate) use draft::{Changed, Draft, Leases, Scope};
+pub(crate) use draft::{Draft, Leases, Scope};
+use part::Recent;
+pub(crate) use part::{Changed, Part};
 
 /// Agendas hear of this many purged tenants, which only lets their loops free memory.
 const MAX_PURGED: usize = 4096;
@@ -40,7 +44,7 @@ struct Lookups {
     timelines: BTreeMap<TimelineId, TenantId>,
     /// An earlier release could repeat a name. Commands take the first by ID.
     endpoints: BTreeSet<(EndpointName, TenantId, TimelineId)>,
-    always_on: BTreeMap<TenantId, Vec<EndpointName>>,
+    always_on: BTreeMap<(TenantId, TimelineId), Vec<EndpointName>>,
 }
 
 /// The index of one state. Change that only with [`Tables::apply_indexed`](crate::replicated::Tables::apply_indexed).
@@ -52,22 +56,28 @@ pub struct Index {
     changes: BTreeMap<u64, TenantId>,
     serial: u64,
     purged: VecDeque<u64>,
+    pub(crate) recent: Recent,
     /// The tenants whose rows in the tables may have yet to follow the state.
     unsettled: Changed,
 }
 
 const FIRST: [u8; 16] = [0; 16];
+const LAST: [u8; 16] = [u8::MAX; 16];
 
-/// What only the first has, and what only the second has.
-fn differences<T: Ord + Copy>(
-    old: impl Iterator<Item = T> + Clone,
-    new: impl Iterator<Item = T> + Clone,
-) -> [Vec<T>; 2] {
-    if old.clone().eq(new.clone()) {
+/// Replaces the keys of a part in a sorted list by `now`. Returns those that are gone, and the new ones.
+fn replace<T: Ord + Clone>(keys: &mut Vec<T>, is_in_part: impl Fn(&T) -> bool, now: Vec<T>) -> [Vec<T>; 2] {
+    let old = Vec::from_iter(keys.iter().filter(|key| is_in_part(key)));
+    if old.iter().copied().eq(&now) {
         return Default::default();
     }
-    let (old, new) = (BTreeSet::from_iter(old), BTreeSet::from_iter(new));
-    [old.difference(&new), new.difference(&old)].map(|rest| rest.copied().collect())
+    let (old, now) = (BTreeSet::from_iter(old), BTreeSet::from_iter(&now));
+    let [gone, new] =
+        [old.difference(&now), now.difference(&old)].map(|rest| Vec::from_iter(rest.copied().cloned()));
+    keys.retain(|key| gone.binary_search(key).is_err());
+    keys.reserve_exact(new.len());
+    keys.extend(new.iter().cloned());
+    keys.sort();
+    [gone, new]
 }
 
 impl Index {
@@ -80,15 +90,22 @@ impl Index {
 
     /// Follows a snapshot. For agendas, every tenant has changed.
     pub fn replace(&mut self, state: &State) {
-        self.follow(state, Changed::All);
+        self.follow(state, None);
     }
 
-    pub(crate) fn follow(&mut self, state: &State, changed: Changed) {
-        let tenants = match &changed {
-            Changed::All => self.keys.keys().chain(state.tenants.keys()).copied().collect(),
-            Changed::Only(tenants) => tenants.clone(),
+    /// Without `parts`, everything has changed.
+    pub(crate) fn follow(&mut self, state: &State, parts: Option<BTreeMap<TenantId, Part>>) {
+        let changed = parts.as_ref().map_or(Changed::All, |parts| {
+            Changed::Only(parts.keys().copied().collect())
+        });
+        let all = || {
+            let ids = self.keys.keys().chain(state.tenants.keys());
+            ids.map(|id| (*id, Part::All)).collect()
         };
-        tenants.into_iter().for_each(|id| self.refresh(state, id));
+        for (id, part) in parts.unwrap_or_else(all) {
+            self.refresh(state, id, &part);
+            self.recent.push(id, part);
+        }
         // A revision has settled the rows of earlier changes, but its readers come after that.
         if !self.is_current(state) {
             (self.lookups.version, self.unsettled) = (state.version().cloned(), Changed::default());
@@ -96,7 +113,7 @@ impl Index {
         self.unsettled.add(changed);
     }
 
-    fn refresh(&mut self, state: &State, id: TenantId) {
+    fn refresh(&mut self, state: &State, id: TenantId, part: &Part) {
         let (tenant, lookups) = (state.tenants.get(&id), &mut self.lookups);
         let mut keys = match self.keys.remove(&id) {
             None if tenant.is_none() => return,
@@ -106,36 +123,35 @@ impl Index {
         keys.name = tenant.map(|tenant| tenant.name.clone());
         lookups.tenants.extend(keys.name.clone().map(|name| (name, id)));
 
-        let timelines = Vec::from_iter(state.timelines_of(id).map(|(id, _)| *id));
-        let [gone, new] = differences(keys.timelines.iter(), timelines.iter());
+        let timelines = tenant.iter().flat_map(|it| part.of(it)).map(|(id, _)| id);
+        let [gone, new] = replace(&mut keys.timelines, |id| part.contains(id), timelines.collect());
         for timeline in gone {
-            lookups.timelines.remove(timeline);
+            lookups.timelines.remove(&timeline);
         }
         lookups
             .timelines
-            .extend(new.into_iter().map(|timeline| (*timeline, id)));
-        keys.timelines = timelines;
+            .extend(new.into_iter().map(|timeline| (timeline, id)));
 
-        let found = Vec::from_iter(state.endpoints_of(id));
-        let old = keys.endpoints.iter().map(|(timeline, name)| (*timeline, name));
-        let [gone, new] = differences(old, found.iter().map(|it| (it.timeline.0, it.name)))
-            .map(|keys| Vec::from_iter(keys.into_iter().map(|(timeline, name)| (timeline, name.clone()))));
-        keys.endpoints.retain(|key| gone.binary_search(key).is_err());
-        keys.endpoints.extend(new.iter().cloned());
-        if !new.is_empty() {
-            keys.endpoints.sort();
-        }
+        let found = state.endpoints_of_part(id, part);
+        let endpoints = found.iter().map(|it| (it.timeline.0, it.name.clone()));
+        let [gone, new] = replace(
+            &mut keys.endpoints,
+            |key| part.contains(&key.0),
+            endpoints.collect(),
+        );
         for (timeline, name) in gone {
             lookups.endpoints.remove(&(name, id, timeline));
         }
         lookups
             .endpoints
             .extend(new.into_iter().map(|(timeline, name)| (name, id, timeline)));
-        let always_on = found.iter().filter(|it| it.endpoint.is_always_on());
-        match Vec::from_iter(always_on.map(|it| it.name.clone())) {
-            names if names.is_empty() => lookups.always_on.remove(&id),
-            names => lookups.always_on.insert(id, names),
-        };
+        let own = (id, TimelineId(FIRST))..=(id, TimelineId(LAST));
+        let outdated = lookups.always_on.extract_if(own, |key, _| part.contains(&key.1));
+        outdated.for_each(drop);
+        for it in found.iter().filter(|it| it.endpoint.is_always_on()) {
+            let names = lookups.always_on.entry((id, it.timeline.0)).or_default();
+            names.push(it.name.clone());
+        }
 
         self.serial += 1;
         self.changes
@@ -195,9 +211,8 @@ impl Index {
         name: Option<EndpointName>,
     ) -> impl Iterator<Item = Located<'a>> {
         use std::ops::Bound::{Excluded, Unbounded};
-        let last = [u8::MAX; 16];
         let start = name.map_or(Unbounded, |name| {
-            Excluded((name, TenantId(last), TimelineId(last)))
+            Excluded((name, TenantId(LAST), TimelineId(LAST)))
         });
         let keys = self.lookups.endpoints.range((start, Unbounded));
         keys.filter_map(|key| locate(state, key))

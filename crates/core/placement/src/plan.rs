@@ -14,11 +14,13 @@ mod intent;
 mod observed;
 mod purge;
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use lakebed_types::{NodeId, ShardIdentity, TenantId, TimelineId};
 
 use crate::command::Command;
+use crate::index::Part;
 use crate::state::*;
 pub use intent::{Action, Call, Intent, Kept, PlacedShard, TimelineSpec};
 pub use observed::Observed;
@@ -27,72 +29,74 @@ pub use purge::Purge;
 
 /// What is to be done now, in an order in which it may be done. Empty when everything is as it should be.
 pub fn plan(state: &State, observed: &Observed) -> Vec<Intent> {
-    plan_tenants(state, observed, state.tenants.iter())
+    let tenants = state.tenants.iter();
+    tenants
+        .flat_map(|(id, tenant)| plan_tenant(state, observed, (*id, tenant), &Part::All).0)
+        .collect()
 }
 
-/// The plans of tenants do not depend on each other.
-pub(crate) fn plan_tenants<'a>(
+/// Plans a tenant, and returns the timelines that are not yet as they should be. The others need no step until they or the tenant
+/// change, or a call about them ends. So `part` may leave them out, and the plan is complete all the same.
+pub(crate) fn plan_tenant(
     state: &State,
     observed: &Observed,
-    tenants: impl Iterator<Item = (&'a TenantId, &'a Tenant)>,
-) -> Vec<Intent> {
-    let (mut intents, has_upgrades) = (Vec::new(), state.has_branch_versions());
-    for (&id, tenant) in tenants {
-        let mut children: BTreeMap<TimelineId, Vec<TimelineId>> = BTreeMap::new();
-        for (&child, timeline) in &tenant.timelines {
-            if let Some(parent) = timeline.parent {
-                children.entry(parent).or_default().push(child);
-            }
-        }
-        let mut planner = Planner {
-            children,
-            has_upgrades,
-            state,
-            observed,
-            id,
-            tenant,
-            intents: &mut intents,
-        };
-        planner.shards();
-        planner.timelines();
-        if tenant.state == TenantState::Deleting && tenant.timelines.is_empty() && tenant.former.is_empty() {
-            intents.push(Intent::Propose(Command::TenantDeleted { tenant: id }));
-        }
+    (id, tenant): (TenantId, &Tenant),
+    part: &Part,
+) -> (Vec<Intent>, Part) {
+    // The calls that attach and fill a shard name every timeline.
+    let mut shards = tenant.shards_in_force();
+    let is_in_place =
+        tenant.split.is_empty() && shards.all(|(shard, owner)| observed.is_attached(id, shard, &owner));
+    let timelines = if is_in_place { part } else { &Part::All }.of(tenant);
+    let mut planner = Planner {
+        state,
+        observed,
+        id,
+        tenant,
+        children: OnceCell::new(),
+        has_upgrades: state.has_branch_versions(),
+        intents: Vec::new(),
+        unfinished: if is_in_place { Part::default() } else { Part::All },
+    };
+    planner.shards(&timelines);
+    planner.timelines(&timelines);
+    if tenant.state == TenantState::Deleting && tenant.timelines.is_empty() && tenant.former.is_empty() {
+        planner
+            .intents
+            .push(Intent::Propose(Command::TenantDeleted { tenant: id }));
     }
-    intents
+    (planner.intents, planner.unfinished)
 }
 
 /// Attempts to let safekeepers join whose time is over at `now_unix_micros`, and when the next one's is.
 pub fn timed_out(state: &State, now_unix_micros: i64) -> (Vec<Intent>, Option<i64>) {
-    timed_out_in(state.tenants.iter(), now_unix_micros)
+    timed_out_in(state.timelines_with_ids(), now_unix_micros)
 }
 
 pub(crate) fn timed_out_in<'a>(
-    tenants: impl Iterator<Item = (&'a TenantId, &'a Tenant)>,
+    timelines: impl Iterator<Item = (TenantId, TimelineId, &'a Timeline)>,
     now_unix_micros: i64,
 ) -> (Vec<Intent>, Option<i64>) {
     let (mut over, mut next) = (Vec::new(), None);
-    for (&tenant, found) in tenants {
-        for (&timeline, joining) in joinings(found) {
-            let (attempt, until) = (joining.attempt, joining.until_unix_micros);
-            if until <= now_unix_micros {
-                over.push(Intent::Propose(Command::JoinTimedOut {
-                    tenant,
-                    timeline,
-                    attempt,
-                }));
-            } else {
-                next = Some(next.map_or(until, |next: i64| next.min(until)));
-            }
+    for (tenant, timeline, found) in timelines {
+        let Some(joining) = &found.joining else {
+            continue;
+        };
+        let (attempt, until) = (joining.attempt, joining.until_unix_micros);
+        if until <= now_unix_micros {
+            over.push(Intent::Propose(Command::JoinTimedOut {
+                tenant,
+                timeline,
+                attempt,
+            }));
+        } else {
+            next = Some(next.map_or(until, |next: i64| next.min(until)));
         }
     }
     (over, next)
 }
 
-fn joinings(tenant: &Tenant) -> impl Iterator<Item = (&TimelineId, &Joining)> {
-    let timelines = tenant.timelines.iter();
-    timelines.filter_map(|(id, timeline)| Some((id, timeline.joining.as_ref()?)))
-}
+type Timelines<'a> = [(TimelineId, &'a Timeline)];
 
 struct Planner<'a> {
     state: &'a State,
@@ -100,17 +104,31 @@ struct Planner<'a> {
     id: TenantId,
     tenant: &'a Tenant,
     /// The children of each timeline that has any, so that planning is linear in the number of timelines.
-    children: BTreeMap<TimelineId, Vec<TimelineId>>,
+    children: OnceCell<BTreeMap<TimelineId, Vec<(TimelineId, &'a Timeline)>>>,
     has_upgrades: bool,
-    intents: &'a mut Vec<Intent>,
+    intents: Vec<Intent>,
+    unfinished: Part,
 }
 
-/// A timeline that shards must have. Every plan compares all of them, so a [`TimelineSpec`] is built only for a call.
+/// A timeline that shards must have. Most need no call, so a [`TimelineSpec`] is built only for one.
 type Wanted<'a> = (TimelineId, &'a Timeline, Kept);
 
 impl<'a> Planner<'a> {
-    fn shards(&mut self) {
-        let wanted = self.shard_timelines();
+    fn children(&self, id: TimelineId) -> &Timelines<'a> {
+        let all = self.children.get_or_init(|| {
+            let mut all = BTreeMap::<_, Vec<_>>::new();
+            for (&child, timeline) in &self.tenant.timelines {
+                if let Some(parent) = timeline.parent {
+                    all.entry(parent).or_default().push((child, timeline));
+                }
+            }
+            all
+        });
+        all.get(&id).map_or(&[], Vec::as_slice)
+    }
+
+    fn shards(&mut self, timelines: &Timelines<'a>) {
+        let wanted = self.shard_timelines(timelines);
         for (shard, placed) in self.tenant.shards_in_force() {
             self.attach(shard, &placed, &wanted);
         }
@@ -172,10 +190,13 @@ impl<'a> Planner<'a> {
         for one @ (id, timeline, kept) in wanted {
             let told = attached.timelines.get(id);
             complete &= told.is_some();
-            if !told.is_some_and(|told| told.matches(self.safekeepers(timeline), kept, self.tenant.images))
-                && timeline
-                    .parent
-                    .is_none_or(|p| attached.timelines.contains_key(&p))
+            if told.is_some_and(|told| told.matches(self.safekeepers(timeline), kept, self.tenant.images)) {
+                continue;
+            }
+            self.unfinished.extend([*id]);
+            if timeline
+                .parent
+                .is_none_or(|p| attached.timelines.contains_key(&p))
                 && let Some(timeline) = self.spec(one)
             {
                 self.call(
@@ -242,12 +263,12 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Every timeline with WAL that is not being deleted.
-    fn shard_timelines(&self) -> Vec<Wanted<'a>> {
+    /// Those with WAL that are not being deleted.
+    fn shard_timelines(&self, timelines: &Timelines<'a>) -> Vec<Wanted<'a>> {
         let live = |t: &Timeline| matches!(t.state, TimelineState::Creating | TimelineState::Active);
-        let all = self.tenant.timelines.iter();
+        let all = timelines.iter();
         all.filter(|(_, t)| self.tenant.cluster.is_some() && live(t))
-            .map(|(&id, t)| (id, t, self.kept(id, t)))
+            .map(|&(id, t)| (id, t, self.kept(id, t)))
             .collect()
     }
 
@@ -287,27 +308,15 @@ impl<'a> Planner<'a> {
         if !horizon.is_valid() {
             return Kept::default();
         }
-        let below = |id: &&TimelineId| {
-            let child = self.tenant.timelines.get(id);
-            child.is_some_and(|child| {
-                child.state != TimelineState::Deleting
-                    && match self.has_upgrades {
-                        true => self.state.branch_lsn(**id, child) < horizon,
-                        false => child.start_lsn < horizon,
-                    }
-            })
-        };
-        Kept {
-            horizon,
-            branches: self
-                .children
-                .get(&id)
-                .into_iter()
-                .flatten()
-                .filter(below)
-                .copied()
-                .collect(),
-        }
+        let below = self.children(id).iter().filter(|(id, child)| {
+            child.state != TimelineState::Deleting
+                && match self.has_upgrades {
+                    true => self.state.branch_lsn(*id, child) < horizon,
+                    false => child.start_lsn < horizon,
+                }
+        });
+        let branches = below.map(|(id, _)| *id).collect();
+        Kept { horizon, branches }
     }
 
     /// The number of ancestors of each timeline.
@@ -321,19 +330,14 @@ impl<'a> Planner<'a> {
         let mut depths = BTreeMap::new();
         while let Some((id, depth)) = pending.pop() {
             depths.insert(id, depth);
-            pending.extend(
-                self.children
-                    .get(&id)
-                    .into_iter()
-                    .flatten()
-                    .map(|child| (*child, depth + 1)),
-            );
+            pending.extend(self.children(id).iter().map(|(child, _)| (*child, depth + 1)));
         }
         depths
     }
 
-    fn timelines(&mut self) {
-        for (&id, timeline) in &self.tenant.timelines {
+    fn timelines(&mut self, timelines: &Timelines<'a>) {
+        for &(id, timeline) in timelines.iter().filter(|(_, it)| !is_steady(it)) {
+            self.unfinished.extend([id]);
             match timeline.state {
                 TimelineState::Importing => {}
                 TimelineState::Creating | TimelineState::Active => self.live(id, timeline),
@@ -343,14 +347,6 @@ impl<'a> Planner<'a> {
     }
 
     fn live(&mut self, id: TimelineId, timeline: &Timeline) {
-        let is_steady = timeline.state == TimelineState::Active
-            && !timeline.is_changing()
-            && !timeline.detaching
-            && timeline.leaving.is_empty()
-            && timeline.safekeepers.current.is_subset(&timeline.created_on);
-        if is_steady {
-            return;
-        }
         let Some(cluster) = self.state.cluster_of(self.id, id) else {
             return;
         };
@@ -464,7 +460,7 @@ impl<'a> Planner<'a> {
     }
 
     fn deleting(&mut self, id: TimelineId, timeline: &Timeline) {
-        if self.children.contains_key(&id) {
+        if !self.children(id).is_empty() {
             return;
         }
         let gone = |place| self.observed.deleted.contains(&(id, place));
@@ -522,6 +518,14 @@ impl<'a> Planner<'a> {
             }));
         }
     }
+}
+
+fn is_steady(timeline: &Timeline) -> bool {
+    timeline.state == TimelineState::Active
+        && !timeline.is_changing()
+        && !timeline.detaching
+        && timeline.leaving.is_empty()
+        && timeline.safekeepers.current.is_subset(&timeline.created_on)
 }
 
 fn placed(shard: ShardIdentity, owner: &ShardPlacement) -> PlacedShard {

@@ -16,8 +16,8 @@ use std::time::Duration;
 use lakebed_types::fence::FencingToken;
 use lakebed_types::{NodeId, TenantId};
 
-use crate::plan::{Action, plan_tenants, timed_out_in};
-use crate::{Condition, Conditions, Intent, Observed, State, Tenant};
+use crate::plan::{Action, plan, timed_out};
+use crate::{Condition, Conditions, Intent, Observed, State};
 use lanes::{Lanes, lane};
 pub use plans::Plans;
 use tokens::{Held, Tokens};
@@ -34,23 +34,16 @@ pub fn due(
     conditions: &Conditions,
     unix_micros: i64,
 ) -> (Vec<Intent>, Option<Duration>) {
-    let (planned, deadline) = due_in(state, state.tenants.iter(), (observed, conditions), unix_micros);
+    let (expired, deadline) = timed_out(state, unix_micros);
+    let planned = possible([plan(state, observed), expired], conditions);
     (planned, deadline.map(|at| remaining(at, unix_micros)))
 }
 
-fn due_in<'a>(
-    state: &State,
-    tenants: impl Iterator<Item = (&'a TenantId, &'a Tenant)> + Clone,
-    (observed, conditions): (&Observed, &Conditions),
-    unix_micros: i64,
-) -> (Vec<Intent>, Option<i64>) {
-    let (expired, deadline) = timed_out_in(tenants.clone(), unix_micros);
-    let mut planned = plan_tenants(state, observed, tenants);
-    planned.extend(expired);
-    planned.retain(
-        |intent| !matches!(intent, Intent::Call(call) if conditions.of(call.node) == Condition::Gone),
-    );
-    (planned, deadline)
+/// Leaves out the calls to nodes that are gone.
+fn possible(planned: [Vec<Intent>; 2], conditions: &Conditions) -> Vec<Intent> {
+    let all = planned.into_iter().flatten();
+    all.filter(|intent| !matches!(intent, Intent::Call(call) if conditions.of(call.node) == Condition::Gone))
+        .collect()
 }
 
 fn remaining(deadline: i64, unix_micros: i64) -> Duration {

@@ -39,7 +39,7 @@ pub struct BranchRef {
 
 impl BranchRef {
     fn check(&self, state: &mut Draft<'_>) -> Result<(), Rejection> {
-        match crate::apply::named(state.tenant_mut(self.tenant)?, &self.name)? == self.timeline {
+        match crate::apply::named(state.tenant(self.tenant)?, &self.name)? == self.timeline {
             true => Ok(()),
             false => Err(Rejection::OtherTimeline(self.name.clone())),
         }

@@ -19,13 +19,12 @@ impl Draft<'_> {
         from: (TimelineId, Lsn, Lsn),
         (safekeepers, expires_unix_micros): (Option<BTreeSet<NodeId>>, Option<i64>),
     ) -> Applied {
-        if self.tenant_mut(id)?.branches.contains_key(&name) {
+        if self.tenant(id)?.branches.contains_key(&name) {
             return Err(Rejection::BranchExists(name));
         }
         let mut child = self.new_child(id, timeline, from, safekeepers)?;
         child.expires_unix_micros = expires_unix_micros;
-        let tenant = self.tenant_mut(id)?;
-        tenant.timelines.insert(timeline, child);
+        self.add_timeline(id, timeline, child)?;
         self.give_name(id, name, timeline)?;
         self.inherit_origin(timeline, from.0, from.1);
         self.add_default_endpoints(Some((id, timeline)), self.endpoint_donor(id, from.0));
@@ -40,7 +39,7 @@ impl Draft<'_> {
         from: (TimelineId, Lsn, Lsn),
         safekeepers: Option<BTreeSet<NodeId>>,
     ) -> Applied {
-        let tenant = self.tenant_mut(id)?;
+        let tenant = self.tenant(id)?;
         if named(tenant, &name)? != of {
             return Err(Rejection::OtherTimeline(name));
         }
@@ -51,8 +50,7 @@ impl Draft<'_> {
         let mut child = self.new_child(id, timeline, from, safekeepers)?;
         // Protection follows the name.
         child.protected = self.timeline_mut(id, of)?.protected;
-        let tenant = self.tenant_mut(id)?;
-        tenant.timelines.insert(timeline, child);
+        self.add_timeline(id, timeline, child)?;
         self.record_succession(id, of, timeline);
         self.give_name(id, name, timeline)?;
         self.give_name(id, keep_as, of)?;
@@ -79,7 +77,7 @@ impl Draft<'_> {
             self.none_draining(safekeepers)?;
         }
         let now = self.clock_unix_micros;
-        let tenant = self.tenant_mut(id)?;
+        let tenant = self.tenant(id)?;
         tenant.require(TenantState::Active)?;
         if taken {
             return Err(Rejection::IdTaken);
@@ -160,15 +158,14 @@ impl Draft<'_> {
         }
         timeline.created_on = created_on;
         timeline.state = TimelineState::Active;
-        let tenant = self.tenant_mut(id)?;
-        if tenant.state == TenantState::Importing {
-            tenant.state = TenantState::Active;
+        if self.tenant(id)?.state == TenantState::Importing {
+            self.tenant_mut(id)?.state = TenantState::Active;
         }
         Ok(Outcome::Applied)
     }
 
     pub(super) fn detach_branch(&mut self, id: TenantId, name: &Name) -> Applied {
-        let tenant = self.tenant_mut(id)?;
+        let tenant = self.tenant(id)?;
         let timeline_id = named(tenant, name)?;
         self.check_writable(timeline_id)?;
         let timeline = self.timeline_mut(id, timeline_id)?;

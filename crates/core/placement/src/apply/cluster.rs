@@ -100,7 +100,7 @@ impl Draft<'_> {
                 branch: Some(name),
                 protected,
             } => {
-                let timeline = super::branches::named(self.tenant_mut(tenant)?, &name)?;
+                let timeline = super::branches::named(self.tenant(tenant)?, &name)?;
                 set(&mut self.timeline_mut(tenant, timeline)?.protected, protected)
             }
             Change::SoftDeleteTenant {
@@ -205,7 +205,7 @@ impl Draft<'_> {
         if tag.id.is_empty() || tag.id.len() > MAX_TEXT_BYTES {
             return Err(Rejection::Invalid("a request ID must have 1 to 255 bytes"));
         }
-        if self.tenant_mut(tenant)?.requested(&tag.id).is_some() {
+        if self.tenant(tenant)?.requested(&tag.id).is_some() {
             return Ok(Outcome::Unchanged);
         }
         let outcome = self.execute(command)?;

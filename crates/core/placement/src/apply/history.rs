@@ -10,15 +10,11 @@ use crate::state::TimelineState;
 
 impl Draft<'_> {
     pub(super) fn raise_horizon(&mut self, id: TenantId, timeline_id: TimelineId, to: Horizon) -> Applied {
-        let tenant = self.tenant_mut(id)?;
         // The window may have been lifted while nodes were asked.
-        if tenant.retention.keeps_all() {
+        if self.tenant(id)?.retention.keeps_all() {
             return Ok(Outcome::Unchanged);
         }
-        let timeline = tenant
-            .timelines
-            .get_mut(&timeline_id)
-            .ok_or(Rejection::NoTimeline(timeline_id))?;
+        let timeline = self.timeline_mut(id, timeline_id)?;
         timeline.require(timeline_id, TimelineState::Active)?;
         if to.lsn <= timeline.horizon.lsn || to.lsn <= timeline.start_lsn {
             return Ok(Outcome::Unchanged);

@@ -1,4 +1,4 @@
-//! The state while an entry is applied to it. It records which tenants may change.
+//! The state while an entry is applied to it. It records which tenants may change, and which of their timelines.
 //!
 //! The methods here borrow one part. Any other mutable use counts as a change of everything, which is slow but never wrong.
 
@@ -7,37 +7,17 @@ use std::ops::{Deref, DerefMut};
 
 use lakebed_types::{TenantId, TimelineId};
 
-use super::Index;
+use super::{Changed, Index, Part};
 use crate::endpoint::Located;
 use crate::state::Lease;
-use crate::{Cluster, Name, State, Tenant};
-
-#[derive(Clone, Debug)]
-pub(crate) enum Changed {
-    All,
-    Only(BTreeSet<TenantId>),
-}
-
-impl Default for Changed {
-    fn default() -> Changed {
-        Changed::Only(BTreeSet::new())
-    }
-}
-
-impl Changed {
-    pub fn add(&mut self, more: Changed) {
-        match (self, more) {
-            (Changed::Only(own), Changed::Only(more)) => own.extend(more),
-            (own, _) => *own = Changed::All,
-        }
-    }
-}
+use crate::{Cluster, Name, Rejection, State, Tenant, Timeline};
 
 pub(crate) struct Draft<'a> {
     state: &'a mut State,
     /// Of the state before the entry.
     index: Option<&'a Index>,
-    changed: Changed,
+    /// None: everything.
+    changed: Option<BTreeMap<TenantId, Part>>,
 }
 
 impl Deref for Draft<'_> {
@@ -55,7 +35,7 @@ impl DerefMut for Draft<'_> {
     }
 }
 
-/// What holds [records](crate::compat). Those of a timeline change only together with its tenant.
+/// What holds [records](crate::compat). Those of a timeline change only together with its tenant, and its origin only with itself.
 pub(crate) trait Leases {
     fn leases_mut(&mut self) -> &mut BTreeMap<Name, Lease>;
 }
@@ -78,32 +58,82 @@ impl<'a> Draft<'a> {
         Draft {
             state,
             index,
-            changed: index.map_or(Changed::All, |_| Changed::default()),
+            changed: index.map(|_| BTreeMap::new()),
         }
     }
 
-    pub fn finish(self) -> Changed {
+    /// What may have changed. A timeline's parent counts too, because it keeps the child's branch point.
+    pub fn finish(mut self) -> Option<BTreeMap<TenantId, Part>> {
+        for (id, part) in self.changed.iter_mut().flatten() {
+            if let (Changed::Only(_), Some(tenant)) = (&part, self.state.tenants.get(id)) {
+                part.extend(part.of(tenant).into_iter().filter_map(|(_, it)| it.parent));
+            }
+        }
         self.changed
     }
 
+    /// For a change of a tenant's rows, records or branch names.
     pub fn touch(&mut self, id: TenantId) {
-        if let Changed::Only(tenants) = &mut self.changed {
-            tenants.insert(id);
+        self.touch_part(id, Part::default());
+    }
+
+    fn touch_part(&mut self, id: TenantId, part: Part) {
+        if let Some(parts) = &mut self.changed {
+            parts.entry(id).or_default().add(part);
         }
     }
 
     pub fn touch_all(&mut self) {
-        self.changed = Changed::All;
+        self.changed = None;
     }
 
     pub fn get_mut(&mut self, id: TenantId) -> Option<&mut Tenant> {
-        self.touch(id);
+        self.touch_part(id, Part::All);
         self.state.tenants.get_mut(&id)
+    }
+
+    pub fn tenant_mut(&mut self, id: TenantId) -> Result<&mut Tenant, Rejection> {
+        self.lend(id, Part::All)
+    }
+
+    /// For reading. Its records and rows count as changed.
+    pub fn tenant(&mut self, id: TenantId) -> Result<&Tenant, Rejection> {
+        Ok(self.lend(id, Part::default())?)
+    }
+
+    pub fn branches_mut(&mut self, id: TenantId) -> Result<&mut BTreeMap<Name, TimelineId>, Rejection> {
+        Ok(&mut self.lend(id, Part::default())?.branches)
+    }
+
+    pub fn timeline_mut(&mut self, id: TenantId, timeline: TimelineId) -> Result<&mut Timeline, Rejection> {
+        // It may get another parent, or none.
+        let parent = self.timeline(id, timeline).and_then(|it| it.parent);
+        let tenant = self.lend(id, Part::Only(parent.into_iter().chain([timeline]).collect()))?;
+        let found = tenant.timelines.get_mut(&timeline);
+        found.ok_or(Rejection::NoTimeline(timeline))
+    }
+
+    /// The ID must be new.
+    pub fn add_timeline(
+        &mut self,
+        id: TenantId,
+        new: TimelineId,
+        timeline: Timeline,
+    ) -> Result<(), Rejection> {
+        let tenant = self.lend(id, Part::Only([new].into()))?;
+        tenant.timelines.insert(new, timeline);
+        Ok(())
+    }
+
+    fn lend(&mut self, id: TenantId, part: Part) -> Result<&mut Tenant, Rejection> {
+        self.touch_part(id, part);
+        let found = self.state.tenants.get_mut(&id);
+        found.ok_or_else(|| Rejection::NoTenant(id.to_string()))
     }
 
     /// Adds or removes a tenant.
     pub fn put(&mut self, id: TenantId, tenant: Option<Tenant>) {
-        self.touch(id);
+        self.touch_part(id, Part::All);
         match tenant {
             Some(tenant) => self.state.tenants.insert(id, tenant),
             None => self.state.tenants.remove(&id),
@@ -120,10 +150,7 @@ impl<'a> Draft<'a> {
 
     /// The index, and the tenants for which it is outdated.
     fn indexed(&self) -> Option<(&Index, impl Iterator<Item = TenantId>)> {
-        match &self.changed {
-            Changed::All => None,
-            Changed::Only(tenants) => Some((self.index?, tenants.iter().copied())),
-        }
+        Some((self.index?, self.changed.as_ref()?.keys().copied()))
     }
 
     pub fn find_tenant(&self, name: &str) -> Option<(TenantId, &Tenant)> {
@@ -142,10 +169,12 @@ impl<'a> Draft<'a> {
     }
 
     pub fn find_endpoint(&self, name: &str) -> Option<Located<'_>> {
-        let Some((index, changed)) = self.indexed() else {
+        let Some((index, parts)) = self.index.zip(self.changed.as_ref()) else {
             return self.state.find_endpoint(name);
         };
-        let own = changed.flat_map(|id| self.endpoints_of(id));
+        let own = parts
+            .iter()
+            .flat_map(|(id, part)| self.endpoints_of_part(*id, part));
         own.filter(|found| found.name.as_str() == name)
             .chain(index.find_endpoint(self, &name.parse().ok()?))
             .min_by_key(|found| (found.tenant.0, found.timeline.0))
@@ -167,11 +196,12 @@ impl<'a> Draft<'a> {
             };
             let tenants = BTreeSet::from_iter(changed.chain(earlier.iter().copied()));
             let before = tenants.iter().filter_map(|id| index.keys.get(id));
-            let now = tenants.iter().flat_map(|id| self.timelines_of(*id));
+            let parts = self.changed.iter().flatten();
+            let now = parts.filter_map(|(id, part)| Some(part.of(self.tenants.get(id)?)));
             let timelines = before
-                .flat_map(|keys| &keys.timelines)
-                .chain(now.map(|(id, _)| id));
-            let timelines = timelines.copied().collect();
+                .flat_map(|keys| keys.timelines.iter().copied())
+                .chain(now.flatten().map(|(id, _)| id));
+            let timelines = timelines.collect();
             Some((tenants, timelines))
         });
         Scope(only)

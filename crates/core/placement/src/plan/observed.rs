@@ -6,7 +6,7 @@ use lakebed_types::{Generation, ImageBounds, NodeId, ShardIdentity, TenantId, Ti
 
 use super::intent::{Action, Call, Kept, PlacedShard, TimelineSpec};
 use crate::command::Command;
-use crate::index::Index;
+use crate::index::{Index, Part};
 use crate::state::{ShardPlacement, State};
 
 /// What nodes confirmed since this controller took charge. Not durable, and never needed for safety.
@@ -23,8 +23,8 @@ pub struct Observed {
     pub(super) created: BTreeSet<(TimelineId, NodeId)>,
     /// The generation of its members that a safekeeper was told last.
     pub(super) told: BTreeMap<(TimelineId, NodeId), Generation>,
-    /// The tenants whose plans are outdated by news.
-    pub(crate) news: BTreeSet<TenantId>,
+    /// The tenants whose plans are outdated by news, with the timelines that their shards may now know otherwise.
+    pub(crate) news: BTreeMap<TenantId, Part>,
 }
 
 #[derive(Clone, Debug)]
@@ -87,7 +87,7 @@ impl Observed {
     /// Notes that a call succeeded. Returns the command that makes it durable, where that is needed.
     pub fn done(&mut self, call: &Call) -> Option<Command> {
         let tenant = call.tenant;
-        self.news.insert(tenant);
+        self.note(call);
         match &call.action {
             Action::AttachShard { shard, timelines } => {
                 let timelines = timelines.iter().map(|t| (t.timeline, Told::from(t))).collect();
@@ -157,12 +157,21 @@ impl Observed {
 
     /// Notes that a call failed. It may have taken effect, so the node is told again even if the state changes back.
     pub fn failed(&mut self, call: &Call) {
-        self.news.insert(call.tenant);
+        self.note(call);
         if let Action::CreateOnShard { shard, timeline } = &call.action
             && let Some(attached) = self.attached_mut(call.tenant, shard.shard)
             && let Some(told) = attached.timelines.get_mut(&timeline.timeline)
         {
             told.is_in_doubt = true;
+        }
+    }
+
+    fn note(&mut self, call: &Call) {
+        let part = self.news.entry(call.tenant).or_default();
+        match &call.action {
+            Action::AttachShard { .. } => *part = Part::All,
+            Action::CreateOnShard { timeline, .. } => part.extend([timeline.timeline]),
+            _ => {}
         }
     }
 
@@ -188,13 +197,13 @@ impl Observed {
 
     /// Forgets what belongs to tenants and timelines that no longer exist, and to steps that are over.
     pub fn prune(&mut self, state: &State) {
-        let tenants = self.attached.keys().copied().collect();
+        let tenants = self.attached.keys().map(|id| (*id, Part::All)).collect();
         self.prune_tenants(state, &Index::of(state), &tenants);
     }
 
-    /// As [`prune`](Self::prune), when only these tenants have changed.
-    pub(crate) fn prune_tenants(&mut self, state: &State, index: &Index, tenants: &BTreeSet<TenantId>) {
-        for id in tenants {
+    /// As [`prune`](Self::prune), when only these timelines have changed.
+    pub(crate) fn prune_tenants(&mut self, state: &State, index: &Index, tenants: &BTreeMap<TenantId, Part>) {
+        for (id, part) in tenants {
             let Some(tenant) = state.tenants.get(id) else {
                 self.attached.remove(id);
                 continue;
@@ -205,9 +214,15 @@ impl Observed {
                 .into_iter()
                 .flat_map(BTreeMap::values_mut)
             {
-                attached
-                    .timelines
-                    .retain(|id, _| tenant.timelines.contains_key(id));
+                let exists = |id: &TimelineId| tenant.timelines.contains_key(id);
+                match part {
+                    Part::All => attached.timelines.retain(|id, _| exists(id)),
+                    Part::Only(ids) => {
+                        for gone in ids.iter().filter(|id| !exists(id)) {
+                            attached.timelines.remove(gone);
+                        }
+                    }
+                }
             }
         }
         // These hold only steps in progress.

@@ -68,7 +68,7 @@ impl BranchUpdate {
         }
         if let Some(new) = self.name {
             succession::before_rename(state, tenant, timeline, &new);
-            state.tenant_mut(tenant)?.branches.remove(&name);
+            state.branches_mut(tenant)?.remove(&name);
             state.give_name(tenant, new, timeline)?;
             let mut former = FORMER_NAMES.get(state, timeline).unwrap_or_default();
             former.0.insert(0, name);
@@ -106,7 +106,7 @@ impl Draft<'_> {
         name: Name,
         timeline: TimelineId,
     ) -> Result<(), Rejection> {
-        self.tenant_mut(tenant)?.branches.insert(name.clone(), timeline);
+        self.branches_mut(tenant)?.insert(name.clone(), timeline);
         if let Some(renamed) = self.formerly_named(&self.tenants[&tenant], &name) {
             let mut former = FORMER_NAMES.get(self, renamed).unwrap_or_default();
             former.0.retain(|other| *other != name);

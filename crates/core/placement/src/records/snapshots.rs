@@ -125,7 +125,7 @@ impl NewSnapshot {
             rule.missed = u64::try_from(rule.elapsed(period, now) - 1).unwrap_or(0);
             rule.last_unix_micros = Some(now);
         }
-        if state.tenant_mut(tenant)?.branches.contains_key(&self.name) {
+        if state.tenant(tenant)?.branches.contains_key(&self.name) {
             return Err(Rejection::BranchExists(self.name));
         }
         let child = state.new_child(
@@ -134,7 +134,7 @@ impl NewSnapshot {
             (of, self.lsn, self.last_record),
             Some(self.safekeepers),
         )?;
-        state.tenant_mut(tenant)?.timelines.insert(self.timeline, child);
+        state.add_timeline(tenant, self.timeline, child)?;
         state.give_name(tenant, self.name, self.timeline)?;
         state.inherit_origin(self.timeline, of, self.lsn);
         let period = self.scheduled.map(|(period, _)| period);

@@ -4,12 +4,14 @@
 //! one, so that a commit does not rewrite the whole layer map. Neither is synced: an older copy is as correct, and a torn
 //! one fails its checksum.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use lakebed_storage_format::manifest::change::Change;
 use lakebed_storage_format::manifest::{Following, encode, encode_following};
 use lakebed_storage_format::paths::manifest_name;
+use lakebed_types::TimelineId;
 
 use super::layer_store::blocking;
 use super::manifest::{self, Manifest, Object, Version};
@@ -96,8 +98,13 @@ fn write(path: &Path, base: Option<Base>, version: Version, manifest: Manifest) 
                 None => change,
             },
         };
-        let bytes = encode_following(&name, &difference).map_err(io::Error::other)?;
-        if bytes.len() <= base.bytes / DIFFERENCE_DIVISOR {
+        let limit = base.bytes / DIFFERENCE_DIVISOR;
+        // A difference lists all branches or none, and among thousands it is not worth encoding.
+        let branches = difference.change.branches.as_ref().map_or(0, BTreeMap::len);
+        if branches * size_of::<TimelineId>() <= limit
+            && let bytes = encode_following(&name, &difference).map_err(io::Error::other)?
+            && bytes.len() <= limit
+        {
             replace(&difference_path(path), &bytes)?;
             return Ok(Base {
                 newest: manifest,
