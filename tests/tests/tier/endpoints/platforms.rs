@@ -371,6 +371,41 @@ fn other_rules_for_a_locale_are_refused_although_glibc_is_the_same() {
     assert_eq!(cluster.sql("acme-main", insert), "75");
 }
 
+fn install_earlier_minor_release(postgres: &Path) {
+    let mut bytes = fs::read(bin_dir().join("postgres")).unwrap();
+    let told = b"postgres (PostgreSQL) 15.";
+    let minor = memchr::memmem::find(&bytes, told).unwrap() + told.len();
+    bytes[minor..minor + 2].copy_from_slice(b"18");
+    fs::write(postgres, bytes).unwrap();
+    fs::set_permissions(postgres, fs::Permissions::from_mode(0o755)).unwrap();
+}
+
+#[test]
+fn a_primary_is_not_stopped_for_a_minor_release_that_would_refuse_it() {
+    let mut cluster = Hosted::start(&["a1"]);
+    let postgres = cluster.path("binaries").join("postgres");
+    fs::create_dir(cluster.path("binaries")).unwrap();
+    symlink(bin_dir().join("postgres"), &postgres).unwrap();
+    cluster.0.settings.agent = format!("pg_bin = '{}'", cluster.path("binaries").display());
+    cluster.0.add(&["a2"]);
+    wait_for_agent(&cluster, "a2", false);
+    cluster.run(&["endpoint", "restart", "acme-main", "--handover", "--to-agent=a2"]);
+    let mut session = cluster.client("acme-main");
+    session
+        .batch_execute("create type pair as (a int, b int)")
+        .unwrap();
+
+    fs::remove_file(&postgres).unwrap();
+    install_earlier_minor_release(&postgres);
+    for command in [
+        ["endpoint", "restart", "acme-main"],
+        ["platform", "adopt", "acme-main"],
+    ] {
+        cluster.refuses(&command, "or install such a release");
+    }
+    assert_eq!(value(&mut session, "select (1, 2)::pair"), "(1,2)");
+}
+
 #[test]
 fn an_earlier_minor_release_writes_no_composite_value_of_a_later_one() {
     let tier = Tier::start(&Shape::lean());
@@ -378,14 +413,8 @@ fn an_earlier_minor_release_writes_no_composite_value_of_a_later_one() {
         bin_dir: tier.home().join("earlier"),
         ..Installation::default_15()
     };
-    let postgres = earlier.bin_dir.join("postgres");
     fs::create_dir(&earlier.bin_dir).unwrap();
-    let mut bytes = fs::read(bin_dir().join("postgres")).unwrap();
-    let told = b"postgres (PostgreSQL) 15.";
-    let minor = memchr::memmem::find(&bytes, told).unwrap() + told.len();
-    bytes[minor..minor + 2].copy_from_slice(b"18");
-    fs::write(&postgres, bytes).unwrap();
-    fs::set_permissions(&postgres, fs::Permissions::from_mode(0o755)).unwrap();
+    install_earlier_minor_release(&earlier.bin_dir.join("postgres"));
     let start = |more: &[&str]| {
         Compute::try_start(
             &earlier,

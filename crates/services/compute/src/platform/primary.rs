@@ -99,7 +99,8 @@ impl Check<'_> {
         let (instance, host) = (self.instance, self.instance.host());
         tracing::info!("reading the catalogs, to compare the branch's platform with this host's");
         let mut uses = Uses::read(server).await;
-        if self.is_upgraded {
+        // On an unchanged host the record has accepted them, and only column versions are in question.
+        if self.is_upgraded || self.mode == Mode::Refuse && transition.is_harmless_to_read() {
             uses.stale.clear();
         }
         if !transition.is_recorded() {

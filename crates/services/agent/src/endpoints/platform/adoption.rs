@@ -110,7 +110,7 @@ async fn restart(
     }
 }
 
-/// The result of an adoption for which the running compute need not stop.
+/// The result of an adoption for which the running compute need not stop, or would stop in vain.
 async fn without_restart(
     agent: &Agent,
     slot: &Slot,
@@ -119,6 +119,12 @@ async fn without_restart(
     let run = slot
         .run()
         .filter(|run| run.endpoint().timeline == step.timeline)?;
+    let refusal = survey::unadoptable(&agent.computes.common, &run);
+    if let Some(error) = run.over.run_until_cancelled(refusal).await? {
+        let mut adoption = describe(agent, slot, Finding::default());
+        adoption.error = error;
+        return Some(adoption);
+    }
     let survey = survey::if_adopted(&agent.computes.common, &run);
     let finding = run.over.run_until_cancelled(survey).await??;
     lock(&slot.state).platform.learn(&run.endpoint(), &finding);

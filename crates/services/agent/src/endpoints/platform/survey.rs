@@ -1,12 +1,13 @@
 //! Reads from a running compute what its branch needs.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, bail};
 use lakebed_pghost::platform::{COLUMN_VERSIONS, Components, Host};
 use lakebed_proto::v1::{self, EndpointMode};
-use lakebed_survey::{Connections, Finding, Platform, Transition, Uses};
+use lakebed_survey::{Connections, Decision, Finding, Mode, Platform, Transition, Uses};
 use lakebed_types::PgVersion;
 
 use crate::computes::Common;
@@ -20,6 +21,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const FIRST_DELAY: Duration = Duration::from_secs(240);
 const INTERVAL: Duration = Duration::from_secs(3600);
 const INTERVAL_WHILE_AGENTS_DIFFER: Duration = Duration::from_secs(300);
+const TOO_LONG: &str = "reading the catalogs took too long";
 
 /// When a compute was last surveyed, and how much WAL it had flushed.
 pub(super) type Mark = (Instant, Option<u64>);
@@ -40,12 +42,14 @@ async fn successor(common: &Common, run: &Run, major: u32) -> anyhow::Result<Com
     Ok(tokio::task::spawn_blocking(probe).await??.components)
 }
 
-/// Returns the finding, and the differences that would prevent a start on `target`.
-async fn compare(
-    run: &Run,
-    platform: &Platform,
-    target: &Components,
-) -> anyhow::Result<(Finding, Vec<String>)> {
+async fn uses_of(run: &Run) -> anyhow::Result<Uses> {
+    let role = run.options().admin_role;
+    let mut server = Connections::new(|database| run.monitor.open(&role, database));
+    let uses = tokio::time::timeout(TIMEOUT, Box::pin(Uses::read(&mut server)));
+    uses.await.context(TOO_LONG)
+}
+
+async fn compare(run: &Run, platform: &Platform, target: &Components) -> anyhow::Result<Finding> {
     let (record, role) = (platform.record(), run.options().admin_role);
     let transition = Transition::new(Some(&record), target);
     let survey = async {
@@ -57,15 +61,11 @@ async fn compare(
         // The compute's start has judged those.
         uses.stale.clear();
         let affected = uses.affected(&mut server, &transition.to_rebuild(&uses)).await?;
-        let conflicts = transition.differences(&uses, &transition.conflicts(&uses));
-        Ok((
-            Finding::new(platform.major, transition, &uses, &affected),
-            conflicts,
-        ))
+        Ok(Finding::new(platform.major, transition, &uses, &affected))
     };
     tokio::time::timeout(TIMEOUT, Box::pin(survey))
         .await
-        .context("reading the catalogs took too long")?
+        .context(TOO_LONG)?
 }
 
 /// Compares the branch with another agent's `targets`, or without any, with this host as it is now.
@@ -84,7 +84,7 @@ pub(super) async fn check(
         None if targets.is_empty() => successor(&agent.computes.common, run, platform.major).await?,
         None => bail!("that agent does not have Postgres {}", platform.major),
     };
-    let (finding, _) = compare(run, &platform, &target).await?;
+    let finding = compare(run, &platform, &target).await?;
     lock(&slot.state).platform.learn(&run.endpoint(), &finding);
     Ok(finding)
 }
@@ -97,41 +97,56 @@ pub(super) async fn if_adopted(common: &Common, run: &Run) -> Option<Finding> {
     if !platform.has_adopted(&host, &Uses::default()) {
         return None;
     }
-    let (record, role) = (platform.record(), run.options().admin_role);
-    let mut server = Connections::new(|database| run.monitor.open(&role, database));
-    let uses = tokio::time::timeout(TIMEOUT, Box::pin(Uses::read(&mut server)))
-        .await
-        .ok()?;
+    let (record, uses) = (platform.record(), uses_of(run).await.ok()?);
     let transition = Transition::new(Some(&record), &host);
     platform
         .has_adopted(&host, &uses)
         .then(|| Finding::new(platform.major, transition, &uses, &[]))
 }
 
-/// Keeps a compute running if a library was replaced under it, so that its successor would refuse to start.
+/// Keeps a compute running if a library or Postgres was replaced under it, so that its successor would refuse to start.
 pub(in crate::endpoints) async fn check_successor(common: &Common, run: &Run) -> anyhow::Result<()> {
-    let Ok(platform) = platform_of(run).await else {
-        return Ok(());
-    };
-    let target = successor(common, run, platform.major).await?;
-    let (record, writes) = (platform.record(), run.endpoint().mode() == EndpointMode::Primary);
-    let transition = Transition::new(Some(&record), &target);
-    // A compute of 0.4.0 does not tell whether it has them.
-    let is_downgrade =
-        writes && transition.may_lose_column_versions() && record.components.contains_key(COLUMN_VERSIONS);
-    if transition.reorders() || is_downgrade {
-        let remedy = match is_downgrade {
-            true => "install the later minor release again",
-            false => "run `lakebed platform adopt`",
-        };
-        let (_, conflicts) = compare(run, &platform, &target).await?;
-        ensure!(
-            conflicts.is_empty(),
-            "{}; use another agent, or {remedy}",
-            conflicts.join("; ")
-        );
+    match refusal(common, run).await? {
+        Some((_, message)) => bail!("{message}"),
+        None => Ok(()),
     }
-    Ok(())
+}
+
+/// Why not even an adoption could start the successor, if that is known.
+pub(super) async fn unadoptable(common: &Common, run: &Run) -> Option<String> {
+    let (conflicts, message) = refusal(common, run).await.ok()??;
+    conflicts.contains(COLUMN_VERSIONS).then_some(message)
+}
+
+/// The components for which the successor would refuse an ordinary start, and a message about them.
+async fn refusal(common: &Common, run: &Run) -> anyhow::Result<Option<(BTreeSet<String>, String)>> {
+    let Ok(platform) = platform_of(run).await else {
+        return Ok(None);
+    };
+    let mut target = successor(common, run, platform.major).await?;
+    if run.endpoint().mode() != EndpointMode::Primary {
+        // Only a writer needs them.
+        target.remove(COLUMN_VERSIONS);
+    }
+    let record = platform.record();
+    let transition = Transition::new(Some(&record), &target);
+    if !transition.reorders() && !transition.may_lose_column_versions() {
+        return Ok(None);
+    }
+    let mut uses = uses_of(run).await?;
+    // The compute's start has judged those.
+    uses.stale.clear();
+    let Decision::Refuse(conflicts) = transition.decide(&uses, Mode::Refuse) else {
+        return Ok(None);
+    };
+    let remedy = match conflicts.contains(COLUMN_VERSIONS) {
+        true => "install such a release",
+        false => "run `lakebed platform adopt`",
+    };
+    let mut reasons = transition.differences(&uses, &conflicts);
+    reasons.extend(uses.gap);
+    let message = format!("{}; use another agent, or {remedy}", reasons.join("; "));
+    Ok(Some((conflicts, message)))
 }
 
 /// Surveys the primaries that are due, one at a time.
