@@ -181,6 +181,10 @@ fn place(
     let mut safekeepers = Fleet::new(state, conditions, NodeRole::Safekeeper);
     let mut pageservers = Fleet::new(state, conditions, NodeRole::Pageserver);
     let is_up = |node: &NodeId| conditions.of(*node).is_up();
+    // No drain can be ended before the recovery, so drained pageservers take turns if no other runs.
+    let nodes = state.nodes.iter();
+    let running = nodes.filter(|(id, node)| node.role == NodeRole::Pageserver && is_up(id));
+    let mut last_resort = running.map(|(id, _)| *id).cycle();
     for (id, timeline) in restored {
         let Some(tenant) = state.tenants.get_mut(id) else {
             continue;
@@ -194,6 +198,7 @@ fn place(
                 .collect();
             let owner = pageservers
                 .best(&owners, Condition::Up, |_| true)
+                .or_else(|| last_resort.next())
                 .ok_or(Obstacle::NoPageserver)?;
             pageservers.shift(None, Some(owner));
             tenant.shards[at].node = owner;
@@ -392,6 +397,23 @@ mod tests {
             1,
         )?;
         Ok((state, restored.len()))
+    }
+
+    #[test]
+    fn a_drained_pageserver_takes_shards_only_if_no_other_runs() {
+        for (pageservers, owner) in [(&[(11, 9)][..], 11), (&[(11, 9), (13, 9)], 13)] {
+            let mut state = initialized(active());
+            let shards = &mut state.tenants.get_mut(&tenant_id(1)).unwrap().shards;
+            shards[0].node = NodeId(12);
+            state.nodes.get_mut(&NodeId(11)).unwrap().draining = true;
+            let nodes = [&[(1, 9), (2, 9), (3, 9)], pageservers].concat();
+            adapt(&mut state, &running(&nodes), &[].into(), 1).unwrap();
+            let shards = &state.tenants[&tenant_id(1)].shards;
+            assert!(
+                shards.iter().all(|shard| shard.node == NodeId(owner)),
+                "{shards:?}"
+            );
+        }
     }
 
     fn main(state: &State) -> &Timeline {

@@ -179,7 +179,9 @@ impl Evacuation<'_> {
             }
             Some(info) if !has_replacement(&status.nodes, &members(&info).current) => {
                 let cause = CannotPlace::NoReplacement(NodeId(node));
-                return Ok(Observation::Ended(Err(anyhow!("{cause}; start another one"))));
+                return Ok(Observation::Ended(Err(anyhow!(
+                    "{cause}; start another one, or repeat this command with --undo. Until then, its branches cannot be branched or reset"
+                ))));
             }
             Some(info) => {
                 if !self.is_stored {

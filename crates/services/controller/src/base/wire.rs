@@ -251,7 +251,9 @@ pub fn cannot_place(error: CannotPlace) -> Status {
         CannotPlace::TooFewSafekeepers { .. } | CannotPlace::NoPageserver => {
             Status::failed_precondition(format!("{text}; start more nodes, or lower the number requested"))
         }
-        CannotPlace::NoReplacement(_) => Status::failed_precondition(format!("{text}; start another one")),
+        CannotPlace::NoReplacement(node) => Status::failed_precondition(format!(
+            "{text}; start another one, or if it is draining, run `lakebed node drain {node} --undo`"
+        )),
         CannotPlace::NoMember(_) => Status::failed_precondition(text),
     }
 }
