@@ -129,7 +129,10 @@ fn a_decommission_outlives_its_client_and_the_leader() {
     let mut cluster = Deployment::start(Settings::default(), &["s1", "s2", "s3", "p101"]);
     cluster.create_tenant("acme", 1);
     cluster.run(&["branch", "create", "acme/dev"]);
-    cluster.refuses(&["safekeeper", "decommission", "1"], "start another one");
+    cluster.refuses(
+        &["safekeeper", "decommission", "1"],
+        "start another one, or repeat this command with --undo",
+    );
     cluster.run(&["safekeeper", "decommission", "1", "--undo"]);
     cluster.add(&["s4"]);
     // No move can finish meanwhile.

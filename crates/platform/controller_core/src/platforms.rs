@@ -64,6 +64,9 @@ fn writes(found: Located<'_>) -> bool {
     found.endpoint.mode == Mode::Primary
 }
 
+const EARLIER_RELEASE: &str =
+    "its Postgres is from before November 2026, and the branch has later composite types";
+
 /// The first component that a host lacks.
 fn lack(host: &Host, needs: &Needs, writes: bool) -> Option<String> {
     let Some(has) = host.get(&needs.major) else {
@@ -75,9 +78,7 @@ fn lack(host: &Host, needs: &Needs, writes: bool) -> Option<String> {
         .filter(|(name, _)| *name != COLUMN_VERSIONS || writes && has.contains_key(*name))
         .find(|(name, needed)| has.get(*name).map_or(ABSENT, String::as_str) != *needed)?;
     Some(match has.get(name) {
-        _ if name == COLUMN_VERSIONS => {
-            "its Postgres is from before November 2026, and the branch has later composite types".to_owned()
-        }
+        _ if name == COLUMN_VERSIONS => EARLIER_RELEASE.to_owned(),
         Some(version) => format!("the branch needs {name} {needed}, and the agent has {version}"),
         None => format!("it lacks the {name}"),
     })
@@ -325,6 +326,23 @@ fn has_major(state: &State, (tenant, timeline): (TenantId, TimelineId), needs: &
     state
         .cluster_of(tenant, timeline)
         .is_some_and(|cluster| cluster.postgres_major.major() == needs.major)
+}
+
+/// Refuses an adoption that would stop a primary for an agent that cannot start it, whatever is rebuilt.
+pub fn check_adoptable(agents: &Agents, found: Located<'_>, to: &Name) -> Result<(), Status> {
+    let lacks = |(host, needs): (&Host, &Needs)| {
+        let has = host.get(&needs.major).and_then(|has| has.get(COLUMN_VERSIONS));
+        has.zip(needs.components.get(COLUMN_VERSIONS))
+            .is_some_and(|(has, needed)| has != needed)
+    };
+    let known = &agents.platforms;
+    match known.hosts.get(to).zip(known.own(found)).is_some_and(lacks) {
+        true => Err(Status::failed_precondition(format!(
+            "agent {to} cannot run endpoint {}: {EARLIER_RELEASE}",
+            found.name
+        ))),
+        false => Ok(()),
+    }
 }
 
 /// Keeps a primary on the agent whose platform it is to adopt, and returns the assignment that takes it there.

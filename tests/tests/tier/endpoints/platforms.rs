@@ -397,13 +397,24 @@ fn a_primary_is_not_stopped_for_a_minor_release_that_would_refuse_it() {
 
     fs::remove_file(&postgres).unwrap();
     install_earlier_minor_release(&postgres);
-    for command in [
-        ["endpoint", "restart", "acme-main"],
-        ["platform", "adopt", "acme-main"],
-    ] {
-        cluster.refuses(&command, "or install such a release");
-    }
+    let remedy = "or install such a release";
+    cluster.refuses(&["endpoint", "restart", "acme-main", "--handover"], remedy);
+    cluster.refuses(&["platform", "adopt", "acme-main"], remedy);
     assert_eq!(value(&mut session, "select (1, 2)::pair"), "(1,2)");
+
+    cluster.run(&["endpoint", "restart", "acme-main", "--handover", "--to-agent=a1"]);
+    // Its start reports the platform at once.
+    cluster.0.stop("a2");
+    cluster.0.up("a2");
+    wait_until("the earlier release is reported", || {
+        let list = json!(cluster.json(&["platform", "list"])).to_string();
+        list.contains(r#""column versions":"none""#)
+    });
+    cluster.refuses(
+        &["platform", "adopt", "acme-main", "--to-agent=a2"],
+        "agent a2 cannot run",
+    );
+    assert_eq!(value(&mut session, "select (3, 4)::pair"), "(3,4)");
 }
 
 #[test]

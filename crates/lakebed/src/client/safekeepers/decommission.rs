@@ -179,8 +179,12 @@ impl Evacuation<'_> {
             }
             Some(info) if !has_replacement(&status.nodes, &members(&info).current) => {
                 let cause = CannotPlace::NoReplacement(NodeId(node));
+                let undo = match known.is_some_and(|known| known.lost) {
+                    true => "",
+                    false => ", or repeat this command with --undo",
+                };
                 return Ok(Observation::Ended(Err(anyhow!(
-                    "{cause}; start another one, or repeat this command with --undo. Until then, its branches cannot be branched or reset"
+                    "{cause}; start another one{undo}. Until then, its branches cannot be branched or reset"
                 ))));
             }
             Some(info) => {

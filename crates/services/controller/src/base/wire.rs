@@ -252,7 +252,7 @@ pub fn cannot_place(error: CannotPlace) -> Status {
             Status::failed_precondition(format!("{text}; start more nodes, or lower the number requested"))
         }
         CannotPlace::NoReplacement(node) => Status::failed_precondition(format!(
-            "{text}; start another one, or if it is draining, run `lakebed node drain {node} --undo`"
+            "{text}; start another one, or if it is draining and not lost, run `lakebed node drain {node} --undo`"
         )),
         CannotPlace::NoMember(_) => Status::failed_precondition(text),
     }

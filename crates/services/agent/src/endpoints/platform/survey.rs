@@ -139,13 +139,16 @@ async fn refusal(common: &Common, run: &Run) -> anyhow::Result<Option<(BTreeSet<
     let Decision::Refuse(conflicts) = transition.decide(&uses, Mode::Refuse) else {
         return Ok(None);
     };
+    // The successor reads the catalogs in single-user mode, so it may find that it has no conflict.
+    if let Some(gap) = uses.gap.as_ref().filter(|_| !uses.may_use(COLUMN_VERSIONS)) {
+        bail!("{gap}");
+    }
     let remedy = match conflicts.contains(COLUMN_VERSIONS) {
         true => "install such a release",
         false => "run `lakebed platform adopt`",
     };
-    let mut reasons = transition.differences(&uses, &conflicts);
-    reasons.extend(uses.gap);
-    let message = format!("{}; use another agent, or {remedy}", reasons.join("; "));
+    let reasons = transition.differences(&uses, &conflicts).join("; ");
+    let message = format!("{reasons}; use another agent, or {remedy}");
     Ok(Some((conflicts, message)))
 }
 

@@ -13,7 +13,7 @@ use crate::base::{Result, wire};
 use crate::handlers::lists;
 use crate::work::endpoints::control_endpoint;
 use crate::work::operations::adoption;
-use crate::work::platforms::{step, store};
+use crate::work::platforms::{refresh, step, store};
 use crate::work::{Log, Views};
 
 const PAGE_SIZE: u32 = 1000;
@@ -95,6 +95,12 @@ pub async fn adopt_platform(
         )));
     }
     if !request.check {
+        if to.as_str() != info.agent {
+            refresh(controller, &info, &to).await;
+            controller.decide(|core, state| {
+                platforms::check_adoptable(&core.agents, core.index.find(state, &name)?, &to)
+            })?;
+        }
         let own = Adoption::new(name, to.clone(), request.no_rebuild);
         return adoption::begin(controller, &info, own)
             .await
