@@ -64,15 +64,15 @@ pub struct Index {
 const FIRST: [u8; 16] = [0; 16];
 const LAST: [u8; 16] = [u8::MAX; 16];
 
-/// Replaces the keys of a part in a sorted list by `now`. Returns those that are gone, and the new ones.
+/// Replaces the keys of a part in a sorted list by `now`, which is sorted too. Returns those that are gone, and the new ones.
 fn replace<T: Ord + Clone>(keys: &mut Vec<T>, is_in_part: impl Fn(&T) -> bool, now: Vec<T>) -> [Vec<T>; 2] {
     let old = Vec::from_iter(keys.iter().filter(|key| is_in_part(key)));
     if old.iter().copied().eq(&now) {
         return Default::default();
     }
-    let (old, now) = (BTreeSet::from_iter(old), BTreeSet::from_iter(&now));
-    let [gone, new] =
-        [old.difference(&now), now.difference(&old)].map(|rest| Vec::from_iter(rest.copied().cloned()));
+    let gone = old.iter().filter(|key| now.binary_search(key).is_err());
+    let gone = Vec::from_iter(gone.copied().cloned());
+    let new = Vec::from_iter(now.into_iter().filter(|key| old.binary_search(&key).is_err()));
     keys.retain(|key| gone.binary_search(key).is_err());
     keys.reserve_exact(new.len());
     keys.extend(new.iter().cloned());
