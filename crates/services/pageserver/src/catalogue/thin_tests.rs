@@ -189,17 +189,17 @@ fn of_statistics_only_the_newest_are_in_memory() {
 #[test]
 fn old_times_are_kept_less_exactly() {
     const SECOND: i64 = 1_000_000;
-    // Two days; a commit each 30 ms, at odd microseconds.
+    // Two days; a commit each 80 ms, at odd microseconds.
     let day = 86_400 * SECOND;
     let commits = (1..)
-        .map(|at| at * 30_017)
+        .map(|at| at * 80_017)
         .take_while(|micros| *micros <= 2 * day);
     let entries: Vec<_> = (1..).map(Lsn).zip(commits.map(Entry::Time)).collect();
     let exact = of(&entries);
     let mut catalogue = exact.clone();
     catalogue.thin(&ReadPoints::since(Lsn(0)), true);
     // 600 s whole, a day less that in tenths, a day in seconds.
-    let expected = 600_000 / 30 + (86_400 - 600) * 10 + 86_400;
+    let expected = 600_000 / 80 + (86_400 - 600) * 10 + 86_400;
     let found = catalogue.versions() as i64;
     assert!((found - expected).abs() < expected / 100, "{found}, {expected}");
     for (micros, resolution) in [

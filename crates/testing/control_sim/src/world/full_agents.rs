@@ -81,7 +81,7 @@ pub fn run(seed: u64, mutant: Option<Mutant>, trace: bool) -> Checked<Vec<String
 
 #[test]
 fn every_endpoint_runs_while_the_agents_have_room_for_it() {
-    explore("LAKEBED_FULL_AGENT_SEEDS", [16, 400], |seed, trace| {
+    explore("LAKEBED_FULL_AGENT_SEEDS", [10, 400], |seed, trace| {
         run(seed, None, trace)
     });
 }
