@@ -15,6 +15,8 @@ use crate::base::raft_node::MemberChange;
 
 const WAIT: Duration = Duration::from_secs(3600);
 const TENANT: TenantId = TenantId([1; 16]);
+/// A log that takes 50 ticks to apply is replaced, which would make the snapshots depend on the machine's speed.
+const LONGEST_TICK_MS: u64 = 10_000;
 
 fn register(node: u64, role: NodeRole, incarnation: u64) -> Command {
     Command::RegisterNode {
@@ -73,9 +75,9 @@ struct Leader {
 }
 
 impl Leader {
-    async fn start(home: TempDir, changes: u64) -> Leader {
+    async fn start(home: TempDir, changes: u64, tick_ms: u64) -> Leader {
         let mut config = ControllerConfig::new(1, home.path().join("c"), "127.0.0.1:0".parse().unwrap());
-        (config.snapshot_every_entries, config.raft_tick_ms) = (5, 1);
+        (config.snapshot_every_entries, config.raft_tick_ms) = (5, tick_ms);
         let controller = Controller::open(config).unwrap();
         controller.raft.flush(WAIT).await.ok();
         controller
@@ -101,7 +103,11 @@ impl Leader {
     }
 
     async fn recovered(branches: u128) -> Leader {
-        let leader = Leader::start(tempfile::tempdir().unwrap(), 1).await;
+        Leader::recovered_with_tick(branches, LONGEST_TICK_MS).await
+    }
+
+    async fn recovered_with_tick(branches: u128, tick_ms: u64) -> Leader {
+        let leader = Leader::start(tempfile::tempdir().unwrap(), 1, tick_ms).await;
         leader.controller.initialize().await.unwrap();
         let install = Change::install_recovered(state(branches, &leader.opened.address).into()).unwrap();
         leader
@@ -116,7 +122,7 @@ impl Leader {
 
     async fn successor(self) -> Leader {
         drop(self.controller);
-        Leader::start(self.home, self.changes).await
+        Leader::start(self.home, self.changes, LONGEST_TICK_MS).await
     }
 
     async fn back_up(&mut self) {
@@ -260,7 +266,7 @@ async fn no_earlier_backup_stands_in_for_a_torn_difference() {
 
 #[tokio::test]
 async fn the_purge_of_a_tenant_leads_to_a_new_base() {
-    let mut leader = Leader::recovered(700).await;
+    let mut leader = Leader::recovered_with_tick(700, 1).await;
     leader.change().await;
     let (before, tenant) = (leader.snapshot().0, TenantId([9; 16]));
     let purge = leader
