@@ -239,6 +239,9 @@ impl Safekeeper {
                 }
             };
             self.ending.cancel();
+            if let Some(backup) = &self.backup {
+                uploader::last::upload_the_rest(&self, backup).await;
+            }
             {
                 // One that is being made is there then, and no other follows.
                 let _changing = self.changing.lock().await;

@@ -6,7 +6,6 @@ use std::process::Command;
 
 use lakebed_pgtest::{free_port, run, temp_dir, wait_until};
 use lakebed_tests::lakebed;
-use lakebed_types::Lsn;
 use serde_json::Value;
 
 use super::{Up, up_command};
@@ -21,23 +20,6 @@ fn a_local_tier_recovers_from_its_objects_and_grows_to_three() {
     let store = format!("--from=file://{}/objects", directory.display());
     let up = Up::start(&directory, port);
     up.sql("create table t as select 7 n");
-    let committed: Lsn = up.sql("select pg_current_wal_flush_lsn()").parse().unwrap();
-    wait_until("the WAL to be uploaded", || {
-        let report: Value = serde_json::from_str(&lakebed(&[
-            "recover",
-            &store,
-            "--dry-run",
-            "--json",
-            "--dir=/nonexistent",
-        ]))
-        .unwrap();
-        report["branches"][0]["last_lsn"]
-            .as_str()
-            .unwrap()
-            .parse::<Lsn>()
-            .unwrap()
-            >= committed
-    });
     up.interrupt();
 
     let manual = Manual::with(&[("/srv/tier", directory.to_str().unwrap())]);

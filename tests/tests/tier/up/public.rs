@@ -196,9 +196,6 @@ fn the_page_leads_to_a_migrated_branch_and_the_bucket_rebuilds_the_host() {
     let sql = |sql: &str| run(on_runner("psql -XAtq \"$0\" -c \"$1\"").args([main, sql]));
     let seen = sql("create table seen (line text); copy seen from program 'id -u; env'; table seen");
     assert!(seen.starts_with("2115") && !seen.contains("AWS_"), "{seen}");
-    let uploaded = "cd tier/pki/admin; curl -fsS --cacert ca.crt --cert tls.crt --key tls.key \
-                    https://127.0.0.1:56480/v1/tenants/default/branches/main/wal | jq .uploaded.lag_bytes";
-    wait_until("the upload of WAL", || run(&mut on_server(uploaded)) == "0\n");
     service.stop();
 
     assert_refused(

@@ -9,6 +9,8 @@
 //! A timeline without a record of its own, as a branch is before its first commit, gets an object too: one without WAL,
 //! whose control state is what a restore makes the timeline of.
 
+pub(crate) mod last;
+
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -225,15 +227,8 @@ pub(crate) async fn run(safekeeper: Arc<Safekeeper>, backup: Arc<Backup>) {
 }
 
 async fn look(safekeeper: &Safekeeper, backup: &Backup, timeline: &Timeline, known: &mut Known) {
-    let Some(working) = &timeline.working else { return };
-    let node = NodeId(safekeeper.config().node_id);
-    let look = Look {
-        safekeeper,
-        backup,
-        timeline,
-        working,
-        node,
-        archive: backup.archive_of(timeline),
+    let Some(look) = Look::at(safekeeper, backup, timeline) else {
+        return;
     };
     let done = tokio::select! {
         done = look.run(known) => done,
@@ -259,7 +254,18 @@ struct Look<'a> {
     archive: Archive,
 }
 
-impl Look<'_> {
+impl<'a> Look<'a> {
+    fn at(safekeeper: &'a Safekeeper, backup: &'a Backup, timeline: &'a Timeline) -> Option<Self> {
+        Some(Look {
+            safekeeper,
+            backup,
+            timeline,
+            working: timeline.working.as_ref()?,
+            node: NodeId(safekeeper.config().node_id),
+            archive: backup.archive_of(timeline),
+        })
+    }
+
     async fn run(&self, known: &mut Known) -> Result<(), BackupError> {
         let view = self.timeline.view().borrow().clone();
         let Some(state) = &view.state else { return Ok(()) };

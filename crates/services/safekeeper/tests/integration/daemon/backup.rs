@@ -180,6 +180,39 @@ async fn occasional_commits_are_uploaded_without_listings() {
     eventually("a listing", async || nodes.listings(1) > 0).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_stops_uploads_its_commits_unless_a_recovery_has_replaced_it() {
+    let hourly = serde_json::json!({"upload_interval_ms": 3_600_000});
+    let mut nodes = Nodes::start_with(3, Some(hourly)).await;
+    let (start, first, end) = (sample().start, sample().at_percent(1), sample().at_percent(30));
+    nodes.supersede(1).await;
+    let driver = Driver::start(&nodes.addresses, 3, 0);
+    // The first WAL goes at once. Each member then rests for at least an eighth of the interval.
+    driver.commit(first).await;
+    for id in 1..=3 {
+        eventually("a look", async || uploader(&nodes, id).is_some()).await;
+    }
+    driver.commit(end).await;
+    for id in 1..=3 {
+        eventually("the commit LSN", async || {
+            nodes.status(id).await.commit_lsn == end.0
+        })
+        .await;
+    }
+    drop(driver);
+
+    nodes.down(1).await;
+    let unelected = if uploader(&nodes, 2) == Some(2) { 3 } else { 2 };
+    nodes.down(unelected).await;
+    let there = objects(&nodes).await;
+    let is_of_replaced = |object: &WalObject| object.node.0 == 1 && object.end > start;
+    assert!(!there.iter().any(is_of_replaced), "{there:?}");
+    assert_eq!(covered(start, there.iter()), end);
+    nodes.down(5 - unelected).await;
+    let (home, _) = restored(&nodes, None).await;
+    assert!(wal(&home, start, end) == sample().bytes(start, end));
+}
+
 /// It answers the others and takes WAL, so nothing but the lack of progress tells them.
 #[tokio::test(flavor = "multi_thread")]
 async fn wal_is_uploaded_when_the_elected_member_cannot_store_it() {
