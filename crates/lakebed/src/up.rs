@@ -93,7 +93,7 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
     let directory = UpDirectory::take_with(path, &needs, &more)?;
     telemetry::init_in_file(logs::open_for_appending(&directory.log("supervisor"))?, "info")?;
     let shutdown = shutdown_on_signals()?;
-    let _socket = down::Socket::listen(&directory.path, shutdown.clone())?;
+    let socket = down::Socket::listen(&directory.path, shutdown.clone())?;
     if let Some(launcher) = &launcher {
         launcher.cancel_if_interrupted(shutdown.clone())?;
     }
@@ -303,7 +303,11 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
     agent.stop().await;
     daemons.stop().await;
     service.cancel();
-    result.map(|_| ())
+    let Some(failure) = daemons.safekeeper_failure() else {
+        return result.map(|_| ());
+    };
+    socket.report(failure);
+    result.and(Err(anyhow::anyhow!("{failure}")))
 }
 
 /// A directory keeps its store for good, so a mistyped one must fail before that.

@@ -334,6 +334,11 @@ impl Acceptor {
         violation.map_or(commands, |reason| self.stop(reason))
     }
 
+    /// Writes the commit LSN if it has risen, which appends do only now and then.
+    pub fn persist_commit(&mut self) -> Option<Command> {
+        (!self.stopped && self.state.commit > self.commit_persisted).then(|| self.persist())
+    }
+
     fn control_persisted(&mut self, seq: u64) {
         self.persisted = self.persisted.max(seq);
         if let Some((cut, end)) = self.cut

@@ -1,8 +1,10 @@
 //! `lakebed down`. It sends a request to a socket in the data directory: a stored process ID could be another process's by now.
 
 use std::fs::{self, File, TryLockError};
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Write};
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
@@ -25,7 +27,11 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(900);
 const POLL: Duration = Duration::from_millis(50);
 
 /// The socket of a running `lakebed up`, which is removed when this is dropped.
-pub struct Socket(PathBuf);
+pub struct Socket {
+    path: PathBuf,
+    /// The connections that have asked for the stop.
+    waiting: mpsc::Receiver<OwnedFd>,
+}
 
 impl Socket {
     /// Cancels `shutdown` on request. The caller holds the directory's lock.
@@ -34,15 +40,17 @@ impl Socket {
         let _ = fs::remove_file(&path);
         let listener =
             UnixListener::bind(&path).with_context(|| format!("cannot listen on {}", path.display()))?;
+        let (wait, waiting) = mpsc::channel();
         tokio::spawn(async move {
             loop {
                 let Ok((mut stream, _)) = listener.accept().await else {
                     tokio::time::sleep(POLL).await;
                     continue;
                 };
-                let shutdown = shutdown.clone();
+                let (shutdown, wait) = (shutdown.clone(), wait.clone());
                 tokio::spawn(async move {
                     if stream.read_u8().await.is_ok_and(|request| request == STOP) {
+                        let _ = stream.as_fd().try_clone_to_owned().map(|copy| wait.send(copy));
                         shutdown.cancel();
                         // The connection closes with the runtime, after the directory and the ports are released.
                         let _ = stream.read_u8().await;
@@ -50,24 +58,33 @@ impl Socket {
                 });
             }
         });
-        Ok(Socket(path))
+        Ok(Socket { path, waiting })
+    }
+
+    /// Makes each `lakebed down` that waits fail with this error.
+    pub fn report(&self, error: &str) {
+        for connection in self.waiting.try_iter() {
+            let _ = std::os::unix::net::UnixStream::from(connection).write_all(error.as_bytes());
+        }
     }
 }
 
 impl Drop for Socket {
     fn drop(&mut self) {
-        let _ = fs::remove_file(&self.0);
+        let _ = fs::remove_file(&self.path);
     }
 }
 
-/// Succeeds once the tier is not running.
+/// Succeeds once the tier is not running, unless its stop has left commits out of the store.
 pub async fn run(args: DownArgs, as_json: bool) -> anyhow::Result<()> {
     let directory = layout::directory(args.dir.as_deref())?;
     layout::read(&directory)?;
     let shown = directory.display();
-    let was_running = stop(&directory)
+    let mut error = String::new();
+    let was_running = stop(&directory, &mut error)
         .await
         .with_context(|| format!("cannot stop `lakebed up` in {shown}"))?;
+    ensure!(error.is_empty(), "`lakebed up` has stopped, but {error}");
     match (as_json, was_running) {
         (true, _) => println!(
             "{}",
@@ -79,7 +96,7 @@ pub async fn run(args: DownArgs, as_json: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn stop(directory: &Path) -> anyhow::Result<bool> {
+async fn stop(directory: &Path, error: &mut String) -> anyhow::Result<bool> {
     let (_progress, deadline) = (Progress::begin("stopping"), Instant::now() + LISTEN_TIMEOUT);
     let mut stream = loop {
         match UnixStream::connect(directory.join(SOCKET)).await {
@@ -97,7 +114,7 @@ async fn stop(directory: &Path) -> anyhow::Result<bool> {
     };
     // Both calls fail only because the process has ended.
     let _ = stream.write_u8(STOP).await;
-    let closed = tokio::time::timeout(STOP_TIMEOUT, stream.read_u8()).await;
+    let closed = tokio::time::timeout(STOP_TIMEOUT, stream.read_to_string(error)).await;
     ensure!(closed.is_ok(), "it is still stopping; see `lakebed logs`");
     Ok(true)
 }

@@ -65,7 +65,7 @@ fn writes(found: Located<'_>) -> bool {
 }
 
 const EARLIER_RELEASE: &str =
-    "its Postgres is from before November 2026, and the branch has later composite types";
+    "its Postgres is from before November 2026, and the branch may have later composite types";
 
 /// The first component that a host lacks.
 fn lack(host: &Host, needs: &Needs, writes: bool) -> Option<String> {

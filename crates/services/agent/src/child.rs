@@ -175,18 +175,18 @@ impl Recipe {
         })
     }
 
-    /// Keeps it running until `stop`, then stops it. Says when it dies.
-    pub async fn keep(self, mut running: Running, stop: CancellationToken) {
+    /// Keeps it running until `stop`, then stops it. Says when it dies, and returns the error of its stop.
+    pub async fn keep(self, mut running: Running, stop: CancellationToken) -> Option<String> {
         loop {
             tokio::select! {
-                () = stop.cancelled() => return running.stop(END).await,
+                () = stop.cancelled() => return running.stop_for_error(END).await,
                 ended = running.ended() => {
                     eprintln!("{} exited ({ended}); restarting it", self.name);
                 }
             }
             loop {
                 tokio::select! {
-                    () = stop.cancelled() => return,
+                    () = stop.cancelled() => return None,
                     () = tokio::time::sleep(AGAIN) => {}
                 }
                 match self.start().await {
@@ -240,20 +240,34 @@ impl Running {
             }
             last
         });
-        let pid = self
-            .child
-            .id()
-            .and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?));
-        if let Some(pid) = pid {
-            let _ = kill_process(pid, Signal::TERM);
-        }
-        if tokio::time::timeout(timeout, self.child.wait()).await.is_err() {
-            eprintln!("{} did not stop within {timeout:?}; killing it", self.name);
-            let _ = self.child.kill().await;
-        }
+        terminate(&mut self.child, &self.name, timeout).await;
         let read = tokio::time::timeout(REPORT_TIMEOUT, reader).await;
         read.ok().and_then(Result::ok).unwrap_or_default()
     }
+
+    async fn stop_for_error(mut self, timeout: Duration) -> Option<String> {
+        let has_succeeded = terminate(&mut self.child, &self.name, timeout).await;
+        (!has_succeeded).then(|| {
+            format!(
+                "{} failed: {}",
+                self.name,
+                last_message(&self.log, self.log_start)
+            )
+        })
+    }
+}
+
+/// Whether it exited successfully.
+async fn terminate(child: &mut Child, name: &str, timeout: Duration) -> bool {
+    if let Some(pid) = child.id().and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?)) {
+        let _ = kill_process(pid, Signal::TERM);
+    }
+    let Ok(status) = tokio::time::timeout(timeout, child.wait()).await else {
+        eprintln!("{name} did not stop within {timeout:?}; killing it");
+        let _ = child.kill().await;
+        return false;
+    };
+    status.is_ok_and(|status| status.success())
 }
 
 /// A compute prints an empty line to get more time: to rebuild indexes, or to wait for a rebooting safekeeper and stop cleanly.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
@@ -36,6 +37,8 @@ pub struct Daemons {
 struct Group {
     stop: CancellationToken,
     tasks: TaskTracker,
+    /// The first error of a stop.
+    failure: Arc<OnceLock<String>>,
 }
 
 impl Group {
@@ -49,7 +52,9 @@ impl Group {
             let (running, recipe) = started.context("starting a daemon")?;
             match running {
                 Ok(running) => {
-                    self.tasks.spawn(recipe.keep(running, self.stop.clone()));
+                    let (kept, first) = (recipe.keep(running, self.stop.clone()), self.failure.clone());
+                    self.tasks
+                        .spawn(async move { kept.await.map(|error| first.set(error)) });
                 }
                 Err(error) => failure = Some(error),
             }
@@ -72,6 +77,11 @@ impl Daemons {
         self.pageservers.stop().await;
         self.safekeepers.stop().await;
         self.controller.stop().await;
+    }
+
+    /// After [`Daemons::stop`], why the store may lack commits.
+    pub fn safekeeper_failure(&self) -> Option<&str> {
+        self.safekeepers.failure.get().map(String::as_str)
     }
 }
 

@@ -209,7 +209,12 @@ impl Owner {
                 Some(()) = sleep_until(probe) => {}
                 () = &mut cancelled, if !draining => draining = true,
                 Some(check) = inbox.donor_checks.recv() => driver.check_donor(check),
-                Some(job) = inbox.maintenance.recv(), if accepting && maintenance.is_none() => maintenance = Some(job),
+                Some(job) = inbox.maintenance.recv(), if accepting && maintenance.is_none() => {
+                    if matches!(job, Maintenance::Control(_)) {
+                        driver.persist_commit()?;
+                    }
+                    maintenance = Some(job);
+                }
                 Some(update) = inbox.retention.recv(), if accepting => driver.update_retention(update)?,
                 Some(change) = inbox.membership.recv(), if accepting => driver.change_membership(change)?,
                 Some(stream) = inbox.streams.recv(), if accepting && (dedicated || idle) => match &mut self.streams {

@@ -167,7 +167,8 @@ impl Safekeeper {
         self.tier_protocol.load(Ordering::Relaxed) >= FOLDING_PROTOCOL
     }
 
-    /// Answers gRPC and proposers until `shutdown`, then ends every timeline. Tells the address once requests are answered.
+    /// Answers gRPC and proposers until `shutdown`, then uploads their commits and ends every timeline. Tells the address once
+    /// requests are answered.
     pub fn serve(
         self: Arc<Self>,
         shutdown: CancellationToken,
@@ -219,16 +220,20 @@ impl Safekeeper {
             };
             let safekeeper = self.clone();
             let connections = door.admit(listener, move |socket| propose::greet(safekeeper.clone(), socket));
-            let ending = self.ending.clone();
             let server = GrpcServer::with_connections(connections)
                 .ping_timeout(KEEPALIVE)
-                .serve_until(protect(routes, MESSAGE_OVERHEAD_BYTES), async move {
-                    shutdown.cancelled().await;
-                    // Streams have no end of their own, and the server waits for them.
-                    ending.cancel();
-                });
+                .serve_until(
+                    protect(routes, MESSAGE_OVERHEAD_BYTES),
+                    self.ending.clone().cancelled_owned(),
+                );
+            let mut uploaded = Ok(());
             let overdue = async {
-                self.ending.cancelled().await;
+                shutdown.cancelled().await;
+                if let Some(backup) = &self.backup {
+                    uploaded = uploader::last::upload_the_rest(&self, backup).await;
+                }
+                // Streams have no end of their own, and the server waits for them.
+                self.ending.cancel();
                 tokio::time::sleep(END_GRACE).await;
             };
             let served = tokio::select! {
@@ -239,9 +244,6 @@ impl Safekeeper {
                 }
             };
             self.ending.cancel();
-            if let Some(backup) = &self.backup {
-                uploader::last::upload_the_rest(&self, backup).await;
-            }
             {
                 // One that is being made is there then, and no other follows.
                 let _changing = self.changing.lock().await;
@@ -251,7 +253,7 @@ impl Safekeeper {
             }
             self.streams.close();
             self.streams.wait().await;
-            served.context("the gRPC server failed")
+            served.context("the gRPC server failed").and(uploaded)
         })
     }
 

@@ -5,10 +5,10 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
 use lakebed_pgtest::{free_port, run, temp_dir, wait_until};
-use lakebed_tests::lakebed;
+use lakebed_tests::{build_dir, lakebed};
 use serde_json::Value;
 
-use super::{Up, up_command};
+use super::{Up, refused, up_command};
 use crate::disaster::manual::Manual;
 
 #[test]
@@ -63,5 +63,11 @@ fn a_local_tier_recovers_from_its_objects_and_grows_to_three() {
     let up = Up::start(&directory, port);
     lakebed(&["branch", "create", "dev", &dir]);
     assert_eq!(up.sql("table t"), "7");
-    up.interrupt();
+
+    // A file, where the archive needs a directory.
+    let spoil = "set -e; for wal in \"$0\"/objects/epochs/*/tenants/*/wal; do mv \"$wal\" \"$wal.old\"; touch \"$wal\"; done";
+    run(Command::new("sh").args(["-c", spoil]).arg(&directory));
+    up.sql("insert into t values (8)");
+    let error = refused(Command::new(build_dir().join("lakebed")).args(["down", &dir]));
+    assert!(error.contains("keep the data directory"), "{error}");
 }

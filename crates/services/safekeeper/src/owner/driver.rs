@@ -311,6 +311,11 @@ impl AcceptorDriver {
         })
     }
 
+    pub(super) fn persist_commit(&mut self) -> Result<(), Failure> {
+        let command = self.acceptor.persist_commit();
+        self.execute(command.into_iter().collect(), None)
+    }
+
     /// Adopts a higher generation, and confirms it once it is durable.
     pub(super) fn change_membership(&mut self, change: MembershipChange) -> Result<(), Failure> {
         let membership = change.membership.clone();

@@ -81,7 +81,7 @@ pub struct Patch {
 pub enum Maintenance {
     /// Repair WAL.
     Wal(Patch),
-    /// Rewrite the control file, and reply once it is durable.
+    /// Rewrite the control file with the current commit LSN, and reply once it is durable.
     Control(oneshot::Sender<Result<(), String>>),
     /// Encrypt one plaintext segment, and reply with the number that remain.
     Encrypt(oneshot::Sender<Result<usize, String>>),

@@ -213,6 +213,29 @@ async fn a_member_that_stops_uploads_its_commits_unless_a_recovery_has_replaced_
     assert!(wal(&home, start, end) == sample().bytes(start, end));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failed_last_upload_is_an_error_and_the_next_start_makes_up_for_it() {
+    let mut nodes = Nodes::start_with(1, config(1, 3600)).await;
+    let (first, end) = (sample().records[10].end, sample().records[20].end);
+    let driver = Driver::start(&nodes.addresses, 1, 0);
+    driver.commit(first).await;
+    backed_up(&nodes, &[1], first).await;
+    nodes.down(1).await;
+    nodes.up_without_objects(1).await;
+    // Too little for an append to store the commit LSN.
+    driver.commit(end).await;
+    eventually("the commit LSN", async || {
+        nodes.status(1).await.commit_lsn == end.0
+    })
+    .await;
+    drop(driver);
+    let error = nodes.try_down(1).await.unwrap_err().to_string();
+    assert!(error.contains("keep the data directory"), "{error}");
+    nodes.up(1).await;
+    backed_up(&nodes, &[1], end).await;
+    assert_eq!(covered(sample().start, objects(&nodes).await.iter()), end);
+}
+
 /// It answers the others and takes WAL, so nothing but the lack of progress tells them.
 #[tokio::test(flavor = "multi_thread")]
 async fn wal_is_uploaded_when_the_elected_member_cannot_store_it() {

@@ -234,14 +234,15 @@ impl Nodes {
 
     /// Ends a node; its directory is free when this returns.
     pub async fn down(&mut self, id: u64) {
+        self.try_down(id).await.unwrap();
+    }
+
+    pub async fn try_down(&mut self, id: u64) -> anyhow::Result<()> {
         self.addresses.lock().unwrap().remove(&id);
         let running = self.running.remove(&id).unwrap();
         running.shutdown.cancel();
         self.introduce();
-        soon("a safekeeper to end", running.served)
-            .await
-            .unwrap()
-            .unwrap();
+        soon("a safekeeper to end", running.served).await.unwrap()
     }
 
     pub fn address(&self, id: u64) -> String {
