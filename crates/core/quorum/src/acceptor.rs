@@ -334,9 +334,9 @@ impl Acceptor {
         violation.map_or(commands, |reason| self.stop(reason))
     }
 
-    /// Writes the commit LSN if it has risen, which appends do only now and then.
+    /// Writes the commit LSN, which appends do only now and then.
     pub fn persist_commit(&mut self) -> Option<Command> {
-        (!self.stopped && self.state.commit > self.commit_persisted).then(|| self.persist())
+        (!self.stopped).then(|| self.persist())
     }
 
     fn control_persisted(&mut self, seq: u64) {

@@ -61,11 +61,10 @@ impl Socket {
         Ok(Socket { path, waiting })
     }
 
-    /// Makes each `lakebed down` that waits fail with this error.
-    pub fn report(&self, error: &str) {
-        for connection in self.waiting.try_iter() {
-            let _ = std::os::unix::net::UnixStream::from(connection).write_all(error.as_bytes());
-        }
+    /// Makes each `lakebed down` that waits fail with this error. Returns whether there was one.
+    pub fn report(&self, error: &str) -> bool {
+        let tell = |it| std::os::unix::net::UnixStream::from(it).write_all(error.as_bytes());
+        self.waiting.try_iter().map(tell).filter(Result::is_ok).count() > 0
     }
 }
 

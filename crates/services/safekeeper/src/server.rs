@@ -58,6 +58,8 @@ use table::Table;
 const LOADS_AT_A_TIME: usize = 32;
 /// How long calls may take to end after they were told to.
 const END_GRACE: Duration = Duration::from_secs(5);
+/// Why a timeline that is being removed has stopped.
+pub(crate) const DELETED: &str = "it was deleted";
 /// A peer that does not answer for this long and as long again is taken for dead.
 const KEEPALIVE: Duration = Duration::from_secs(5);
 /// Room in a message for what is not WAL.
@@ -582,7 +584,7 @@ impl Safekeeper {
         if let Some(timeline) = &timeline {
             // A later epoch may remove what an earlier one left here.
             timeline.check_epoch(epoch.min(timeline.epoch))?;
-            timeline.end("it was deleted").await;
+            timeline.end(DELETED).await;
         }
         let data_dir = self.data_dir.clone();
         let deleted = tokio::task::spawn_blocking(move || data_dir.delete(name)).await;

@@ -65,7 +65,10 @@ fn a_local_tier_recovers_from_its_objects_and_grows_to_three() {
     assert_eq!(up.sql("table t"), "7");
 
     // A file, where the archive needs a directory.
-    let spoil = "set -e; for wal in \"$0\"/objects/epochs/*/tenants/*/wal; do mv \"$wal\" \"$wal.old\"; touch \"$wal\"; done";
+    let spoil = r#"for wal in "$0"/objects/epochs/*/tenants/*/wal; do
+        [ -d "$wal" ] || exit 1
+        until [ -f "$wal" ]; do rm -r "$wal"; touch "$wal"; done
+    done"#;
     run(Command::new("sh").args(["-c", spoil]).arg(&directory));
     up.sql("insert into t values (8)");
     let error = refused(Command::new(build_dir().join("lakebed")).args(["down", &dir]));

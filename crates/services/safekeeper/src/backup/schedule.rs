@@ -220,7 +220,7 @@ impl Schedule {
     }
 }
 
-pub(super) fn lag(view: &View) -> u64 {
+fn lag(view: &View) -> u64 {
     let backup = view.state.as_ref().map_or(view.commit, |state| state.backup);
     view.commit.0.saturating_sub(backup.0)
 }
