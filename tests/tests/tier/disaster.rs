@@ -474,10 +474,8 @@ fn a_second_cluster_cannot_take_over_the_bucket_of_one_that_still_exists() {
     ["s1", "s2", "s3"]
         .iter()
         .for_each(|name| production.take(name).kill());
-    drill.refuses(
-        &["recover", "--from", &store],
-        "other controllers are managing this cluster",
-    );
+    // A backup that it stores just then shows it earlier, with another message.
+    drill.refuses(&["recover", "--from", &store], "other controllers ");
     ["s1", "s2", "s3"].iter().for_each(|name| production.up(name));
     production.wait_until_healthy();
 
