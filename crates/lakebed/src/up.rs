@@ -303,11 +303,13 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
     agent.stop().await;
     daemons.stop().await;
     service.cancel();
-    // Not both: systemd would restart a service that `lakebed down` has stopped.
     match daemons.safekeeper_failure() {
-        Some(failure) if !socket.report(failure) => result.and(Err(anyhow::anyhow!("{failure}"))),
-        _ => result.map(|_| ()),
+        // No failing status: systemd would restart a service that `lakebed down` has stopped.
+        Some(failure) if socket.report(failure) => eprintln!("error: {failure}"),
+        Some(failure) => return result.and(Err(anyhow::anyhow!("{failure}"))),
+        None => {}
     }
+    result.map(|_| ())
 }
 
 /// A directory keeps its store for good, so a mistyped one must fail before that.

@@ -73,4 +73,8 @@ fn a_local_tier_recovers_from_its_objects_and_grows_to_three() {
     up.sql("insert into t values (8)");
     let error = refused(Command::new(build_dir().join("lakebed")).args(["down", &dir]));
     assert!(error.contains("keep the data directory"), "{error}");
+    let log = std::fs::read_to_string(directory.with_extension("err")).unwrap();
+    let (_, stop) = log.split_once("\nstopping\n").unwrap();
+    let is_reported = |line: &str| line.starts_with("error: ") && line.contains("safekeeper");
+    assert!(stop.lines().any(is_reported), "{stop}");
 }

@@ -44,7 +44,7 @@ pub(crate) async fn upload_the_rest(safekeeper: &Safekeeper, backup: &Backup) ->
         Err(_) => Err(anyhow!("the upload did not finish within {TIMEOUT:?}")),
     };
     uploaded.context(
-        "object storage may lack the newest WAL, so keep the data directory; the next start uploads it",
+        "object storage may lack the newest WAL, so keep the data directory; a start uploads it once the cause is removed",
     )
 }
 
@@ -97,7 +97,10 @@ async fn reach(safekeeper: &Safekeeper, backup: &Backup, name: Name, goal: Lsn) 
     if uploaded.is_ok() || timeout(PUBLICATION, until(&timeline, is_done)).await.is_ok() {
         return Ok(());
     }
-    uploaded.with_context(|| format!("timeline {}", name.1))
+    // The exit names only one timeline.
+    uploaded
+        .with_context(|| format!("timeline {}", name.1))
+        .inspect_err(|error| tracing::warn!(tenant = %name.0, "the last upload failed: {error:#}"))
 }
 
 /// Leaves whole segments to the elected member. That one would wait with the rest, so each member uploads the rest itself.

@@ -15,6 +15,7 @@ use crate::daemon::feeding::{Feed, expected, routed};
 use crate::daemon::folding::start_often;
 use crate::daemon::node::{Nodes, TENANT, TIMELINE, create_request, eventually, timeline_ref};
 use crate::daemon::sample::{SEGMENT, sample};
+use crate::daemon::scrub::segment;
 
 pub fn config(local_segments: u64, retention_s: u64) -> Option<serde_json::Value> {
     Some(serde_json::json!({
@@ -231,6 +232,16 @@ async fn a_failed_last_upload_is_an_error_and_the_next_start_makes_up_for_it() {
     drop(driver);
     let error = nodes.try_down(1).await.unwrap_err().to_string();
     assert!(error.contains("keep the data directory"), "{error}");
+
+    // A start alone does not help a timeline that cannot be opened.
+    let (file, aside) = (segment(&nodes, 1, end), nodes.objects().with_extension("aside"));
+    std::fs::rename(&file, &aside).unwrap();
+    nodes.up(1).await;
+    let error = format!("{:#}", nodes.try_down(1).await.unwrap_err());
+    assert!(error.contains("it is stopped"), "{error}");
+    assert!(error.contains("once the cause is removed"), "{error}");
+    std::fs::rename(&aside, &file).unwrap();
+
     nodes.up(1).await;
     backed_up(&nodes, &[1], end).await;
     assert_eq!(covered(sample().start, objects(&nodes).await.iter()), end);
