@@ -169,10 +169,10 @@ def check_resources(samples: list[Sample], services: list[str]) -> tuple[list[st
     def duration(series: list[Sample]) -> float:
         return series[-1].time - series[0].time
 
-    def level(series: list[Sample], third: int) -> float:
+    def level(series: list[Sample], third: int, quartile: int = 1) -> float:
         """The lower quartile ignores the peaks of branches, compactions and WAL segments."""
         values = sorted(sample.value for sample in series[len(series) * third // 3 : math.ceil(len(series) * (third + 1) / 3)])
-        return values[len(values) // 4]
+        return values[len(values) * quartile // 4]
 
     grouped: dict[tuple[str, str, str], list[Sample]] = defaultdict(list)
     for sample in samples:
@@ -182,7 +182,9 @@ def check_resources(samples: list[Sample], services: list[str]) -> tuple[list[st
     longest: dict[tuple[str, str], list[Sample]] = {}
     for (resource, role, owner), series in sorted(grouped.items(), key=lambda item: -duration(item[1])):
         first, middle, last = (round(level(series, third)) for third in range(3))
-        verdict = "not judged" if duration(series) < JUDGED_SECONDS else "grows" if last > middle * GROWTH + SLACK[resource] else "level"
+        # Shards and leaders move, so a process may return to an earlier level. Under a steady leak, the middle third is the higher one.
+        limit = max(middle, level(series, 0, quartile=3)) * GROWTH + SLACK[resource]
+        verdict = "not judged" if duration(series) < JUDGED_SECONDS else "grows" if last > limit else "level"
         if longest.setdefault((resource, role), series) is series or verdict != "not judged":
             table.append(row(resource, role, owner, round(duration(series) / 60), first, middle, last, verdict))
         if verdict == "grows":
@@ -249,3 +251,8 @@ def self_test() -> None:
         samples = [Sample(60 * at, "memory", "agent", str(at // lifetime), 50 + 3 * (at % period)) for at in range(minutes)]
         samples += [Sample(60 * at, "disk", "agent", "all", 1) for at in range(minutes)]
         assert len(check_resources(samples, ["agent"])[1]) == findings, (minutes, period, lifetime)
+
+    # A second shard that is absent in the middle third, without and with a leak.
+    for leak in 0, 3:
+        samples = [Sample(60 * at, "memory", "pageserver", "1", (60 if at < 6 or 18 < at < 36 else 110) + leak * at) for at in range(60)]
+        assert len(check_resources(samples, ["pageserver"])[1]) == bool(leak), leak
