@@ -1,5 +1,6 @@
 //! `lakebed up`: every role of one machine as a child process, wired together.
 
+mod backup;
 mod detach;
 pub mod disk;
 pub mod down;
@@ -301,9 +302,13 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
     }
     // In order: what writes WAL, then what reads it, then what keeps it.
     agent.stop().await;
+    let missing_state = match &result {
+        Ok(Some(_)) => backup::failure(&layout.controllers()).await,
+        _ => None,
+    };
     daemons.stop().await;
     service.cancel();
-    match daemons.safekeeper_failure() {
+    match daemons.safekeeper_failure().or(missing_state) {
         // No failing status: systemd would restart a service that `lakebed down` has stopped.
         Some(failure) if socket.report(failure) => eprintln!("error: {failure}"),
         Some(failure) => return result.and(Err(anyhow::anyhow!("{failure}"))),

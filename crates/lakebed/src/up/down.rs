@@ -74,7 +74,7 @@ impl Drop for Socket {
     }
 }
 
-/// Succeeds once the tier is not running, unless its stop has left commits out of the store.
+/// Succeeds once the tier is not running, unless its stop has left commits or branches out of the store.
 pub async fn run(args: DownArgs, as_json: bool) -> anyhow::Result<()> {
     let directory = layout::directory(args.dir.as_deref())?;
     layout::read(&directory)?;

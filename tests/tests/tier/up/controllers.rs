@@ -64,16 +64,32 @@ fn a_local_tier_recovers_from_its_objects_and_grows_to_three() {
     lakebed(&["branch", "create", "dev", &dir]);
     assert_eq!(up.sql("table t"), "7");
 
-    // A file, where the archive needs a directory.
-    let spoil = r#"for wal in "$0"/objects/epochs/*/tenants/*/wal; do
-        [ -d "$wal" ] || exit 1
-        until [ -f "$wal" ]; do rm -r "$wal"; touch "$wal"; done
-    done"#;
-    run(Command::new("sh").args(["-c", spoil]).arg(&directory));
+    // A file, where the store needs a directory.
+    let spoil = |pattern: &str| {
+        let script = format!(
+            r#"for path in "$0"/objects/{pattern}; do
+                mv "$path" "$0.$((n += 1))" || exit 1
+                until [ -f "$path" ]; do rm -rf "$path"; touch "$path"; done
+            done"#
+        );
+        run(Command::new("sh").args(["-c", &script]).arg(&directory));
+    };
+    let down = || refused(Command::new(build_dir().join("lakebed")).args(["down", &dir]));
+    spoil("control");
+    lakebed(&["branch", "create", "late", &dir]);
+    let error = down();
+    assert!(error.contains("may lack the newest branches"), "{error}");
+    drop(up);
+    let control = directory.join("objects/control");
+    fs::remove_file(&control).unwrap();
+    fs::rename(directory.with_extension("1"), control).unwrap();
+
+    let up = Up::start(&directory, port);
+    spoil("epochs/*/tenants/*/wal");
     up.sql("insert into t values (8)");
-    let error = refused(Command::new(build_dir().join("lakebed")).args(["down", &dir]));
-    assert!(error.contains("keep the data directory"), "{error}");
-    let log = std::fs::read_to_string(directory.with_extension("err")).unwrap();
+    let error = down();
+    assert!(error.contains("may lack the newest WAL"), "{error}");
+    let log = fs::read_to_string(directory.with_extension("err")).unwrap();
     let (_, stop) = log.split_once("\nstopping\n").unwrap();
     let is_reported = |line: &str| line.starts_with("error: ") && line.contains("safekeeper");
     assert!(stop.lines().any(is_reported), "{stop}");
