@@ -104,7 +104,8 @@ impl Deployment {
         status
     }
 
-    /// Waits until the safekeepers have uploaded all WAL that they have.
+    /// Waits until the safekeepers have uploaded all WAL that they have. Do not kill the compute first: they may not know yet that
+    /// its last WAL is committed.
     pub fn wait_until_uploaded(&self) {
         wait_until("all WAL to be uploaded", || {
             let safekeepers = self

@@ -49,7 +49,9 @@ fn names_stand_for_ids() {
         "{live}\n{by_id}"
     );
 
-    cluster.compute("acme/main").sql(&["create table t as select 1"]);
+    let compute = cluster.compute("acme/main");
+    compute.sql(&["create table t as select 1"]);
+    compute.stop();
     cluster.wait_until_uploaded();
     let (store, wal) = (cluster.store(), cluster.path("wal"));
     assert_eq!(
