@@ -85,7 +85,8 @@ impl TableAccess {
             }
             _ => Store::open(&address, environment)?,
         };
-        self.store = Some((inputs, store.clone()));
+        // A table's directory may be replaced, after which its store refuses all requests.
+        self.store = (!store.is_local()).then(|| (inputs, store.clone()));
         Ok((metadata, store))
     }
 }

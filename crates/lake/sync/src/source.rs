@@ -228,7 +228,8 @@ impl<'a> Source<'a> {
             return Ok(store.clone());
         }
         let store = Store::open(address, &self.job.environment)?;
-        self.store = Some((address.to_owned(), store.clone()));
+        // A table's directory may be replaced, after which its store refuses all requests.
+        self.store = (!store.is_local()).then(|| (address.to_owned(), store.clone()));
         Ok(store)
     }
 

@@ -2,7 +2,7 @@
 //!
 //! | address | store |
 //! |---|---|
-//! | `file:///absolute/directory` | a directory, created when missing; every write is fsynced |
+//! | `file:///absolute/directory` | a directory, created if it is missing when the store is opened; every write is fsynced |
 //! | `memory:` | this process's memory (tests) |
 //! | `s3://bucket/prefix?region=…&endpoint=…` | S3, or what speaks its protocol; both parameters may be missing |
 //! | `gs://bucket/prefix` | Google Cloud Storage |
@@ -25,7 +25,6 @@
 //! (`AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY`, or an instance's role; `GOOGLE_APPLICATION_CREDENTIALS`;
 //! `AZURE_STORAGE_ACCOUNT_NAME` and `AZURE_STORAGE_ACCOUNT_KEY`).
 
-use std::path::Path;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,7 +40,9 @@ use object_store::prefix::PrefixStore;
 use object_store::{ClientConfigKey, ClientOptions, ObjectStore, RetryConfig};
 use url::Url;
 
+use crate::directory::Directory;
 use crate::listing::Paged;
+use crate::root::Root;
 use crate::s3_uploads::S3Uploads;
 use crate::{BlobError, Limits, file_address};
 
@@ -58,7 +59,7 @@ pub(crate) struct Opened {
     /// Whether objects can carry the id of the attempt that wrote them.
     pub(crate) keeps_attributes: bool,
     /// Where a directory is.
-    pub(crate) directory: Option<Arc<Path>>,
+    pub(crate) directory: Option<Directory>,
 }
 
 impl Opened {
@@ -188,12 +189,17 @@ fn directory(address: &str) -> Result<Opened, String> {
     std::fs::create_dir_all(&directory)
         .map_err(|error| format!("cannot create {}: {error}", directory.display()))?;
     let store = LocalFileSystem::new_with_prefix(&directory).map_err(|error| error.to_string())?;
+    let root = Root::open(directory.clone())
+        .map_err(|error| format!("cannot open {}: {error}", directory.display()))?;
     Ok(Opened {
         store: Arc::new(store.with_fsync(true)),
         multipart: None,
         paged: None,
         keeps_attributes: false,
-        directory: Some(directory.into()),
+        directory: Some(Directory {
+            root: Arc::new(root),
+            path: directory.into(),
+        }),
     })
 }
 

@@ -55,6 +55,11 @@ const DENIED: Cause = Cause {
 /// The first match wins.
 const CAUSES: &[Cause] = &[
     NO_BUCKET,
+    Cause {
+        signs: &[crate::root::GONE],
+        advice: "the store's directory is gone; put it back, or restart if a complete copy has taken its place",
+        permanent: true,
+    },
     VERSION_LIMIT,
     UNIMPLEMENTED,
     Cause {

@@ -28,11 +28,12 @@ impl BlobStore {
             let result = self
                 .run(DELETE, first, || self.delete_some(batch, &deleted))
                 .await;
-            match deleted.into_inner() {
-                0 => result?,
-                // The limits on attempts and time restart after progress.
-                count => left = &left[count..],
+            let count = deleted.into_inner();
+            // The limits on attempts and time restart after progress. A complete batch fails if the store's directory is gone.
+            if count == 0 || count == batch.len() {
+                result?;
             }
+            left = &left[count..];
         }
         Ok(())
     }

@@ -4,18 +4,41 @@ use std::fs::{File, Metadata};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use object_store::PutMode;
 use rustix::fs::{Advice, fadvise};
 
 use crate::Listed;
+use crate::root::Root;
 use crate::staged::Staged;
 
+/// A directory store, or the part of it that one epoch has.
+#[derive(Clone, Debug)]
+pub(crate) struct Directory {
+    pub root: Arc<Root>,
+    /// What the paths of objects are relative to.
+    pub path: Arc<Path>,
+}
+
+impl Directory {
+    /// As [`Root::verify`].
+    pub async fn verify(&self) -> object_store::Result<()> {
+        let root = self.root.clone();
+        blocking(move || root.verify()).await
+    }
+}
+
 /// Writes an object durably.
-pub(crate) async fn write(target: PathBuf, bytes: Bytes, mode: PutMode) -> object_store::Result<()> {
+pub(crate) async fn write(
+    root: Arc<Root>,
+    target: PathBuf,
+    bytes: Bytes,
+    mode: PutMode,
+) -> object_store::Result<()> {
     blocking(move || {
-        let staged = Staged::create(target)?.append(&bytes)?;
+        let staged = Staged::create(&root, target)?.append(&bytes)?;
         match mode {
             PutMode::Overwrite => staged.replace(),
             PutMode::Create => staged.link(),
@@ -39,17 +62,17 @@ pub(crate) async fn is_read_late(root: &Path, path: &str) {
     let _ = tokio::task::spawn_blocking(tell).await;
 }
 
-/// Whether nothing can be in `directory` below `root`, because there is no such directory. False also when that cannot be told.
+/// Whether nothing can be in `directory`, because there is no such directory. False also when that cannot be told.
 ///
 /// This and [`is_last`] are not handed to a thread that may wait: what they look at was used just before, so it is in memory, and where
 /// processors are busy a thread has to wait for its turn ten times as long.
-pub(crate) fn is_missing(root: &Path, directory: &str) -> bool {
-    matches!(std::fs::exists(root.join(directory)), Ok(false))
+pub(crate) fn is_missing(store: &Directory, directory: &str) -> bool {
+    matches!(std::fs::exists(store.path.join(directory)), Ok(false)) && store.root.verify().is_ok()
 }
 
-/// Whether `after` is the last name of its directory, `directory` below `root`. False also when that cannot be told here, and
+/// Whether `after` is the last name of its directory, `directory`. False also when that cannot be told here, and
 /// then a listing is needed. A timeline's manifests are checked this way after each commit.
-pub(crate) fn is_last(root: &Path, directory: &str, after: &str) -> bool {
+pub(crate) fn is_last(store: &Directory, directory: &str, after: &str) -> bool {
     let name = after
         .strip_prefix(directory)
         .and_then(|rest| rest.strip_prefix('/'));
@@ -57,14 +80,14 @@ pub(crate) fn is_last(root: &Path, directory: &str, after: &str) -> bool {
         return false;
     };
     let look = || -> std::io::Result<bool> {
-        for entry in std::fs::read_dir(root.join(directory))? {
+        for entry in std::fs::read_dir(store.path.join(directory))? {
             let entry = entry?;
             // What lies in a directory of its own may be before or behind; what is being written may count or not.
             if entry.file_type()?.is_dir() || entry.file_name().as_encoded_bytes() > name.as_bytes() {
                 return Ok(false);
             }
         }
-        Ok(true)
+        store.root.verify().map(|()| true)
     };
     look().unwrap_or(false)
 }
@@ -123,7 +146,7 @@ pub(crate) async fn describe(root: PathBuf, paths: Vec<String>) -> object_store:
     .await
 }
 
-fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+pub(crate) fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         other => other.map(Some),

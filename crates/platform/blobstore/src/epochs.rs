@@ -22,7 +22,9 @@ impl BlobStore {
         if epoch != Epoch::ORIGINAL {
             let prefix = Path::from(paths::in_epoch(epoch, ""));
             view.epoch = epoch;
-            view.directory = view.directory.map(|root| root.join(prefix.as_ref()).into());
+            if let Some(directory) = &mut view.directory {
+                directory.path = directory.path.join(prefix.as_ref()).into();
+            }
             if let Some(paged) = &mut view.paged {
                 paged.root = paged.root.parts().chain(prefix.parts()).collect();
             }

@@ -28,6 +28,7 @@ mod parts;
 mod probe;
 mod put;
 mod requirements;
+mod root;
 mod s3_uploads;
 mod staged;
 mod throttle;
@@ -152,7 +153,7 @@ pub struct BlobStore {
     check: Arc<Mutex<probe::Check>>,
     keeps_attributes: bool,
     /// Of a store that is one.
-    directory: Option<Arc<std::path::Path>>,
+    directory: Option<directory::Directory>,
     limits: Limits,
     throttle: Arc<Throttle>,
     budget: Arc<Budget>,
@@ -280,7 +281,7 @@ impl BlobStore {
 
     /// The root directory of a `file://` store.
     pub fn local_directory(&self) -> Option<&std::path::Path> {
-        self.directory.as_deref()
+        self.directory.as_ref().map(|directory| &*directory.path)
     }
 
     /// Its counters.
@@ -305,7 +306,10 @@ impl BlobStore {
     /// One attempt to write an object.
     async fn write(&self, place: &Path, bytes: Bytes, options: PutOptions) -> object_store::Result<()> {
         match &self.directory {
-            Some(root) => directory::write(root.join(place.as_ref()), bytes, options.mode).await,
+            Some(directory) => {
+                let target = directory.path.join(place.as_ref());
+                directory::write(directory.root.clone(), target, bytes, options.mode).await
+            }
             None => self.store.put_opts(place, bytes.into(), options).await.map(drop),
         }
     }
@@ -395,8 +399,8 @@ impl BlobStore {
     /// # Errors
     /// Timeout or failure of the store.
     pub async fn list_after(&self, directory: &str, after: &str) -> Result<Vec<Listed>, BlobError> {
-        if let Some(root) = &self.directory
-            && directory::is_last(root, directory, after)
+        if let Some(store) = &self.directory
+            && directory::is_last(store, directory, after)
         {
             return Ok(Vec::new());
         }
@@ -492,7 +496,16 @@ impl BlobStore {
         let begin = Instant::now();
         self.outage.waiting().get_or_insert(begin.into_std());
         let until = deadline.min(begin + self.limits.attempt);
-        let done = tokio::time::timeout_at(until, attempt).await;
+        let mut done = tokio::time::timeout_at(until, attempt).await;
+        // An object that was read is the right one. Any other result may be due to a directory that is gone.
+        let is_read = matches!(done, Ok(Ok(_))) && matches!(operation, "get" | "get_range");
+        if let Some(directory) = self.directory.as_ref().filter(|_| done.is_ok() && !is_read) {
+            match tokio::time::timeout_at(until, directory.verify()).await {
+                Ok(Ok(())) => {}
+                Ok(Err(error)) => done = Ok(Err(error)),
+                Err(elapsed) => done = Err(elapsed),
+            }
+        }
         self.metrics.attempt(operation, begin.elapsed());
         let failure = match &done {
             Ok(Err(error)) if is_fault(error) => Some(cause::summary(error)),

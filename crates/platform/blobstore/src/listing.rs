@@ -108,7 +108,7 @@ impl Listing<'_> {
         while !self.done {
             let mut page = match (&store.paged, &store.directory) {
                 (Some(paged), _) => self.cloud_page(paged).await?,
-                (None, Some(root)) => self.directory_page(root).await?,
+                (None, Some(directory)) => self.directory_page(directory).await?,
                 (None, None) => self.only_page().await?,
             };
             // Some stores, Azurite among them, ignore the start of a listing.
@@ -160,7 +160,8 @@ impl Listing<'_> {
     }
 
     /// Reads the names of the next subdirectory, or the metadata of the next files.
-    async fn directory_page(&mut self, root: &std::path::Path) -> Result<Vec<Listed>, BlobError> {
+    async fn directory_page(&mut self, store: &directory::Directory) -> Result<Vec<Listed>, BlobError> {
+        let root = &*store.path;
         let is_file = |path: &&String| !path.is_empty() && !path.ends_with('/');
         let files = self
             .pending
@@ -175,7 +176,7 @@ impl Listing<'_> {
             return self.store.run("list", self.directory.as_ref(), read).await;
         }
         match self.pending.pop() {
-            Some(prefix) if directory::is_missing(root, prefix.trim_end_matches('/')) => {}
+            Some(prefix) if directory::is_missing(store, prefix.trim_end_matches('/')) => {}
             Some(prefix) => {
                 let read = || {
                     let after = self.after.to_string();

@@ -43,7 +43,7 @@ impl PartialUpload {
     /// Timeout or failure of the store.
     pub async fn list(store: &BlobStore, directory: &str) -> Result<Vec<PartialUpload>, BlobError> {
         let prefix = as_prefix(&Path::from(directory));
-        match (&store.directory, &store.paged) {
+        match (store.local_directory(), &store.paged) {
             (Some(root), _) => in_directory(store, root, prefix).await,
             (
                 _,

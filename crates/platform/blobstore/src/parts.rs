@@ -150,7 +150,7 @@ impl BlobStore {
     }
 
     async fn is_read_late(&self, path: &str) {
-        if let Some(root) = &self.directory {
+        if let Some(root) = self.local_directory() {
             directory::is_read_late(root, path).await;
         }
     }
@@ -215,11 +215,10 @@ impl BlobStore {
         content: impl Fn(Range<u64>) -> F,
     ) -> Result<(), BlobError> {
         let place = Path::from(path);
-        if let Some(root) = &self.directory {
-            let target = root.join(place.as_ref());
+        if let Some(store) = &self.directory {
             let create = || {
-                let target = target.clone();
-                directory::blocking(move || Staged::create(target))
+                let (root, target) = (store.root.clone(), store.path.join(place.as_ref()));
+                directory::blocking(move || Staged::create(&root, target))
             };
             let mut staged = self.run("create_multipart", path, create).await?;
             for range in ranges {

@@ -7,6 +7,8 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
+use crate::root::Root;
+
 /// An object that is being written. All methods block. Dropping it removes the temporary name.
 pub(crate) struct Staged {
     file: File,
@@ -15,11 +17,12 @@ pub(crate) struct Staged {
 }
 
 impl Staged {
-    pub fn create(target: PathBuf) -> io::Result<Staged> {
+    pub fn create(root: &Root, target: PathBuf) -> io::Result<Staged> {
         let mut temporary = target.clone().into_os_string();
         temporary.push(format!("#{}", rand::random::<u64>()));
         let file = match File::create_new(&temporary) {
             Err(error) if error.kind() == ErrorKind::NotFound => {
+                root.verify()?;
                 create_parents(&target).and_then(|()| File::create_new(&temporary))
             }
             created => created,

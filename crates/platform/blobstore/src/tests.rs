@@ -179,11 +179,46 @@ async fn deleting_a_directory_deletes_its_partial_uploads() {
 }
 
 #[tokio::test]
+async fn a_directory_that_is_gone_is_not_taken_for_an_empty_store() {
+    let dir = tempfile::tempdir().unwrap();
+    let [root, aside] = ["objects", "aside"].map(|name| dir.path().join(name));
+    let original = BlobStore::open(&file_address::of_directory(&root)).unwrap();
+    let store = original.in_epoch(lakebed_types::Epoch::new(1));
+    let refuses_all = async || {
+        for result in [
+            store.get("a/1").await.map(drop),
+            store.size("a/1").await.map(drop),
+            store.list("a").await.map(drop),
+            original.list("").await.map(drop),
+            store.put("a/2", Bytes::new()).await,
+            store.put_if_absent("a/3", Bytes::new()).await.map(drop),
+            store.list_after("a", "a/3").await.map(drop),
+            store.delete("a/1").await,
+            store.copy("a/1", "a/4").await,
+        ] {
+            let error = result.unwrap_err().to_string();
+            assert!(error.contains("directory is gone"), "{error}");
+        }
+    };
+    store.put("a/1", Bytes::from("one")).await.unwrap();
+    std::fs::rename(&root, &aside).unwrap();
+    refuses_all().await;
+    assert!(!root.exists());
+    std::fs::rename(&aside, &root).unwrap();
+    assert_eq!(store.get("a/1").await.unwrap(), "one");
+
+    // As another process leaves it that has opened the store and written to it.
+    std::fs::remove_dir_all(&root).unwrap();
+    std::fs::create_dir_all(root.join(store.full_path("a"))).unwrap();
+    refuses_all().await;
+}
+
+#[tokio::test]
 async fn an_aborted_writer_cannot_publish_the_file_of_the_next() {
     let dir = tempfile::tempdir().unwrap();
     let store = BlobStore::open(&file_address::of_directory(dir.path())).unwrap();
     let begin = |bytes: &[u8]| {
-        staged::Staged::create(dir.path().join("a/1"))
+        staged::Staged::create(&store.directory.as_ref().unwrap().root, dir.path().join("a/1"))
             .unwrap()
             .append(bytes)
             .unwrap()

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use lakebed_admin::Health;
-use lakebed_blobstore::{BlobStore, file_address};
+use lakebed_blobstore::BlobStore;
 use lakebed_controller_core::Leader;
 use lakebed_controller_core::balance::shard_loads::ShardLoads;
 use lakebed_controller_core::fitness::Verdict;
@@ -343,15 +343,6 @@ impl Controller {
     }
 
     pub(crate) fn open_store(&self, address: &str) -> anyhow::Result<BlobStore> {
-        // Opening would create it, and a backup on the controller's own disk is none.
-        if self.config.store.as_deref() != Some(address)
-            && let Some(directory) = file_address::directory(address)
-        {
-            anyhow::ensure!(
-                directory.is_dir(),
-                "the nodes' directory does not exist on this host"
-            );
-        }
         Ok(crate::base::environment::current().open_store(address)?)
     }
 

@@ -7,7 +7,7 @@ use std::io;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use futures::future::BoxFuture;
-use lakebed_blobstore::{BlobError, BlobStore};
+use lakebed_blobstore::{BlobError, BlobStore, Limits, file_address};
 use lakebed_control_client::Named;
 use lakebed_control_client::health::Checks;
 use lakebed_proposer::caretaker::Caretaker;
@@ -98,16 +98,16 @@ impl Environment for Host {
     }
 
     fn open_store(&self, address: &str) -> Result<BlobStore, BlobError> {
-        BlobStore::open(address)
+        open_existing(address, Limits::default())
     }
 
     fn open_patient_store(&self, address: &str) -> Result<BlobStore, BlobError> {
-        let limits = lakebed_blobstore::Limits {
+        let limits = Limits {
             attempt: std::time::Duration::from_secs(120),
             deadline: std::time::Duration::from_secs(300),
             ..Default::default()
         };
-        BlobStore::open_with(address, limits)
+        open_existing(address, limits)
     }
 
     fn elect(
@@ -131,6 +131,17 @@ impl Environment for Host {
     fn spawn_blocking(&self, work: Box<dyn FnOnce() + Send>) {
         tokio::task::spawn_blocking(work);
     }
+}
+
+/// Opening would create a missing directory, and a backup in such a one is of no use.
+fn open_existing(address: &str, limits: Limits) -> Result<BlobStore, BlobError> {
+    if file_address::directory(address).is_some_and(|directory| !directory.is_dir()) {
+        return Err(BlobError::Address {
+            address: address.to_owned(),
+            reason: "the nodes' directory does not exist on this host".to_owned(),
+        });
+    }
+    BlobStore::open_with(address, limits)
 }
 
 impl Proposer for Caretaker {
