@@ -132,6 +132,7 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
         lakebed_agent::hide_environment_from_computes();
     }
     misplaced_objects::link(&directory.path)?;
+    let objects = backup::Objects::open(&directory)?;
     let daemons = Daemons::default();
     let mut told = Told::default();
     told.controller.extend([
@@ -185,10 +186,12 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
             eprintln!("warning: {PASSWORD_VARIABLE} was not applied, so the previous passwords remain");
         }
     };
+    let mut accepts_changes = false;
     let started = async {
         let wal_seconds = options.wal_retention.or(Some(WAL_RETENTION_S));
         start_daemons_retaining(&directory, &daemons, &told, wal_seconds).await?;
         wait_for_controllers(&layout).await?;
+        accepts_changes = true;
         let gateway = start_gateway_on(&directory, &daemons, &told, host).await?;
         let gateway = public
             .as_ref()
@@ -302,13 +305,16 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
     }
     // In order: what writes WAL, then what reads it, then what keeps it.
     agent.stop().await;
-    let missing_state = match &result {
-        Ok(Some(_)) => backup::failure(&layout.controllers()).await,
-        _ => None,
+    daemons.stop_nodes().await;
+    let lost_store = objects.failure().await;
+    let missing_state = match accepts_changes && lost_store.is_none() {
+        true => backup::failure(&layout.controllers()).await,
+        false => None,
     };
     daemons.stop().await;
     service.cancel();
-    match daemons.safekeeper_failure().or(missing_state) {
+    let missing_wal = daemons.safekeeper_failure();
+    match lost_store.as_deref().or(missing_wal).or(missing_state) {
         // No failing status: systemd would restart a service that `lakebed down` has stopped.
         Some(failure) if socket.report(failure) => eprintln!("error: {failure}"),
         Some(failure) => return result.and(Err(anyhow::anyhow!("{failure}"))),

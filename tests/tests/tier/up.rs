@@ -108,6 +108,23 @@ fn refused(command: &mut Command) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
+/// The error of `lakebed down`.
+fn failed_stop(directory: &Path) -> String {
+    let mut down = Command::new(build_dir().join("lakebed"));
+    refused(down.args(["down", "--dir"]).arg(directory))
+}
+
+/// Puts a file where the store needs a directory.
+fn spoil(directory: &Path, pattern: &str) {
+    let script = format!(
+        r#"for path in "$0"/objects/{pattern}; do
+            [ -d "$path" ] || exit 1
+            until [ -f "$path" ]; do rm -rf "$path"; touch "$path"; done
+        done"#
+    );
+    run(Command::new("sh").args(["-c", &script]).arg(directory));
+}
+
 fn children_of(pid: u32) -> Vec<(i32, String)> {
     // A child belongs to the thread that started it.
     let threads = fs::read_dir(format!("/proc/{pid}/task")).expect("its threads");

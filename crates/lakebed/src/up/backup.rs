@@ -1,13 +1,48 @@
-//! Whether the store has the controllers' state at a stop. They accept changes while their backup fails.
+//! Whether the store is still there at a stop, and has the controllers' state. They accept changes while their backup fails.
 
+use std::io::ErrorKind;
 use std::time::Duration;
 
+use anyhow::ensure;
+use lakebed_agent::layout::UpDirectory;
+use lakebed_agent::tenant;
+use lakebed_blobstore::{BlobStore, address};
 use lakebed_control_client::controller::connect_any;
 use lakebed_proto::v1;
 
 /// Covers an election, and several attempts of the backup.
 const TIMEOUT: Duration = Duration::from_secs(15);
 const POLL: Duration = Duration::from_millis(100);
+
+/// The tier's store, if it is a directory. A daemon that starts would create a missing one anew.
+pub struct Objects(Option<BlobStore>);
+
+impl Objects {
+    /// Call it before the daemons start.
+    pub fn open(directory: &UpDirectory) -> anyhow::Result<Objects> {
+        let url = directory.store();
+        let Some(path) = address::check(&url)? else {
+            return Ok(Objects(None));
+        };
+        // A mount point exists without its file system.
+        let is_empty = match path.read_dir() {
+            Ok(mut entries) => entries.next().is_none(),
+            Err(error) => error.kind() == ErrorKind::NotFound,
+        };
+        ensure!(
+            !(is_empty && tenant::was_created(directory)),
+            "the object store {} is missing or empty, and the tier's data was there; put it back, or mount its file system",
+            path.display()
+        );
+        Ok(Objects(Some(BlobStore::open(&url)?)))
+    }
+
+    /// The error for the user, if the directory is no longer the one that was opened.
+    pub async fn failure(&self) -> Option<String> {
+        let error = self.0.as_ref()?.size("control").await.err()?;
+        Some(error.to_string())
+    }
+}
 
 /// Waits until the present state is backed up. Returns the error for the user if that takes too long.
 pub async fn failure(controllers: &[String]) -> Option<&'static str> {

@@ -115,6 +115,12 @@ async fn stop(directory: &Path, error: &mut String) -> anyhow::Result<bool> {
     let _ = stream.write_u8(STOP).await;
     let closed = tokio::time::timeout(STOP_TIMEOUT, stream.read_to_string(error)).await;
     ensure!(closed.is_ok(), "it is still stopping; see `lakebed logs`");
+    // Only a process that is killed leaves its socket behind.
+    let again = UnixStream::connect(directory.join(SOCKET)).await;
+    if again.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused) {
+        "it was killed first, so object storage may lack the newest commits; keep the data directory"
+            .clone_into(error);
+    }
     Ok(true)
 }
 
@@ -127,5 +133,32 @@ fn is_held(directory: &Path) -> io::Result<bool> {
         Ok(()) => Ok(false),
         Err(TryLockError::WouldBlock) => Ok(true),
         Err(TryLockError::Error(error)) => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_kill_during_the_stop_is_an_error() {
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join(SOCKET);
+        fs::create_dir(socket.parent().unwrap()).unwrap();
+        for is_killed in [false, true] {
+            let listener = UnixListener::bind(&socket).unwrap();
+            let up = async {
+                let (mut stream, _) = listener.accept().await.unwrap();
+                assert_eq!(stream.read_u8().await.unwrap(), STOP);
+                if !is_killed {
+                    fs::remove_file(&socket).unwrap();
+                }
+                drop(listener);
+            };
+            let mut error = String::new();
+            let ((), was_running) = tokio::join!(up, stop(directory.path(), &mut error));
+            assert!(was_running.unwrap());
+            assert_eq!(error.contains("was killed"), is_killed, "{error}");
+        }
     }
 }

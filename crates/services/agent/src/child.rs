@@ -186,7 +186,9 @@ impl Recipe {
             }
             loop {
                 tokio::select! {
-                    () = stop.cancelled() => return None,
+                    () = stop.cancelled() => {
+                        return Some(format!("{} was not running, so keep the data directory; its log says why", self.name));
+                    }
                     () = tokio::time::sleep(AGAIN) => {}
                 }
                 match self.start().await {

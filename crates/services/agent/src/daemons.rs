@@ -72,11 +72,16 @@ impl Group {
 impl Daemons {
     /// Stops all.
     pub async fn stop(&self) {
+        self.stop_nodes().await;
+        self.controller.stop().await;
+    }
+
+    /// Stops all but the controllers.
+    pub async fn stop_nodes(&self) {
         self.lake.stop().await;
         self.gateway.stop().await;
         self.pageservers.stop().await;
         self.safekeepers.stop().await;
-        self.controller.stop().await;
     }
 
     /// After [`Daemons::stop`], why the store may lack commits.

@@ -58,6 +58,14 @@ pub async fn find_first_branch(controller: &str) -> anyhow::Result<Option<v1::Br
     }
 }
 
+/// Exists once the tenant was created or recovered.
+const IMPORTED: &str = "imported";
+
+/// Whether [`ensure`] has completed in this directory.
+pub fn was_created(directory: &UpDirectory) -> bool {
+    directory.path.join(IMPORTED).exists()
+}
+
 /// Runs `initdb` and imports what it made, unless that was done before.
 ///
 /// # Errors
@@ -76,7 +84,7 @@ pub async fn ensure_with_key(
     owner: Owner,
     key: Option<&str>,
 ) -> anyhow::Result<()> {
-    let (done, controller) = (directory.path.join("imported"), directory.layout.controller());
+    let (done, controller) = (directory.path.join(IMPORTED), directory.layout.controller());
     if is_recovered(&controller).await? {
         fs::write(&done, "").with_context(|| format!("writing {}", done.display()))?;
     }

@@ -6,9 +6,10 @@ use std::process::Command;
 
 use lakebed_pgtest::{free_port, run, temp_dir, wait_until};
 use lakebed_tests::{build_dir, lakebed};
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use super::{Up, refused, up_command};
+use super::{Up, children_of, failed_stop, refused, spoil, up_command};
 use crate::disaster::manual::Manual;
 
 #[test]
@@ -64,30 +65,44 @@ fn a_local_tier_recovers_from_its_objects_and_grows_to_three() {
     lakebed(&["branch", "create", "dev", &dir]);
     assert_eq!(up.sql("table t"), "7");
 
-    // A file, where the store needs a directory.
-    let spoil = |pattern: &str| {
-        let script = format!(
-            r#"for path in "$0"/objects/{pattern}; do
-                mv "$path" "$0.$((n += 1))" || exit 1
-                until [ -f "$path" ]; do rm -rf "$path"; touch "$path"; done
-            done"#
-        );
-        run(Command::new("sh").args(["-c", &script]).arg(&directory));
-    };
-    let down = || refused(Command::new(build_dir().join("lakebed")).args(["down", &dir]));
-    spoil("control");
-    lakebed(&["branch", "create", "late", &dir]);
-    let error = down();
-    assert!(error.contains("may lack the newest branches"), "{error}");
+    let [objects, aside] = [directory.join("objects"), home.path().join("aside")];
+    fs::rename(&objects, &aside).unwrap();
+    up.sql("create table u as select 9 n");
+    // The controller opens the store anew for this.
+    let error = refused(Command::new(build_dir().join("lakebed")).args(["audit", &dir]));
+    assert!(error.contains("directory does not exist"), "{error}");
+    let error = failed_stop(&directory);
+    assert!(error.contains("the store's directory is gone"), "{error}");
     drop(up);
-    let control = directory.join("objects/control");
-    fs::remove_file(&control).unwrap();
-    fs::rename(directory.with_extension("1"), control).unwrap();
+    for _ in ["missing", "empty"] {
+        let error = refused(&mut up_command(&directory, port));
+        assert!(error.contains("objects is missing or empty"), "{error}");
+        fs::create_dir_all(&objects).unwrap();
+    }
+    fs::rename(&aside, &objects).unwrap();
 
     let up = Up::start(&directory, port);
-    spoil("epochs/*/tenants/*/wal");
+    assert_eq!(up.sql("table u"), "9");
+    // Without its configuration, it cannot start again.
+    fs::remove_file(directory.join("config/safekeeper-2.toml")).unwrap();
+    let children = children_of(up.child.id());
+    let (pid, _) = children
+        .iter()
+        .find(|it| it.1.contains("safekeeper-2.toml"))
+        .unwrap();
+    kill_process(Pid::from_raw(*pid).unwrap(), Signal::KILL).unwrap();
+    wait_until("up to notice", || {
+        let log = fs::read_to_string(directory.with_extension("err")).unwrap();
+        log.contains("safekeeper-2 exited")
+    });
+    let error = failed_stop(&directory);
+    assert!(error.contains("safekeeper-2 was not running"), "{error}");
+    drop(up);
+
+    let up = Up::start(&directory, port);
+    spoil(&directory, "epochs/*/tenants/*/wal");
     up.sql("insert into t values (8)");
-    let error = down();
+    let error = failed_stop(&directory);
     assert!(error.contains("may lack the newest WAL"), "{error}");
     let log = fs::read_to_string(directory.with_extension("err")).unwrap();
     let (_, stop) = log.split_once("\nstopping\n").unwrap();

@@ -7,7 +7,7 @@ use std::process::Command;
 use lakebed_pgtest::{free_port, run, temp_dir, wait_until};
 use lakebed_tests::{build_dir, lakebed};
 
-use super::{Up, up_command};
+use super::{Up, failed_stop, spoil, up_command};
 
 #[test]
 fn main_has_its_port_whoever_starts_it_and_no_limit_stops_up() {
@@ -108,5 +108,10 @@ fn a_bad_setting_is_repaired_while_up_runs() {
         "{started}"
     );
     assert_eq!(up.sql("select 1"), "1");
-    up.interrupt();
+
+    // Its stop is checked like that of a tier that has started by itself.
+    spoil(&directory, "control");
+    lakebed(&["branch", "create", "late", &dir]);
+    let error = failed_stop(&directory);
+    assert!(error.contains("may lack the newest branches"), "{error}");
 }
