@@ -25,6 +25,8 @@ use crate::wire::{Connection, Frames, ServerError};
 const LATE_MICROS: i64 = 2_000_000;
 /// The limit for a question on a second connection.
 const QUESTION_TIME: Duration = Duration::from_secs(30);
+/// The most that a slow checkpoint postpones the next one.
+const MAX_READING: Duration = Duration::from_secs(30);
 /// Memory for a value besides its text.
 const VALUE_BYTES: usize = 16;
 
@@ -56,7 +58,8 @@ pub(crate) struct Stream<'a> {
     is_late: bool,
     /// A message with the triggers' prefix had a wrong signature: it was forged, or their key has changed.
     has_unsigned_message: bool,
-    checkpointed: Option<Instant>,
+    /// When the last checkpoint began, and how long it took with the maintenance after it.
+    checkpointed: Option<(Instant, Duration)>,
     looked: Instant,
 }
 
@@ -278,8 +281,10 @@ impl Stream<'_> {
         if !self.is_urgent && self.looked.elapsed() < TICK {
             return Ok(None);
         }
+        let end = Box::pin(self.work()).await;
+        // Afterwards, or slow work would be due again after one transaction.
         self.looked = Instant::now();
-        Box::pin(self.work()).await
+        end
     }
 
     async fn work(&mut self) -> anyhow::Result<Option<End>> {
@@ -297,11 +302,13 @@ impl Stream<'_> {
         let has_copied = self.export.copy.as_ref().is_some_and(|copy| copy.is_finished());
         let wants_copy = self.export.wants_copy();
         if is_urgent || has_copied || wants_copy || self.is_checkpoint_due() {
+            let began = Instant::now();
             self.checkpoint().await?;
             if !is_urgent {
                 self.export.maintain().await?;
                 self.measure_lag().await;
             }
+            self.checkpointed = Some((began, began.elapsed()));
         } else {
             self.export.maintain_if_due().await?;
         }
@@ -329,8 +336,12 @@ impl Stream<'_> {
         } else {
             export.ledger.confirmed
         };
+        // The stream gets as much time as the checkpoint took. Otherwise a backlog would reach a slow store in tiny commits.
+        let is_time = |(began, took): (Instant, Duration)| {
+            began.elapsed() >= interval.max(took + took.min(MAX_READING))
+        };
         self.received > done
-            && (self.checkpointed.is_none_or(|time| time.elapsed() >= interval)
+            && (self.checkpointed.is_none_or(is_time)
                 || self.received - done >= spec.max_wal_bytes / 4
                 || self
                     .refresh
@@ -340,7 +351,6 @@ impl Stream<'_> {
     /// Commits every table that has changes, then records the LSN, then confirms it.
     async fn checkpoint(&mut self) -> anyhow::Result<()> {
         assert!(self.transaction.is_none(), "a commit contains whole transactions");
-        self.checkpointed = Some(Instant::now());
         if std::mem::take(&mut self.has_unsigned_message) {
             self.ask("select 0").await?;
         }

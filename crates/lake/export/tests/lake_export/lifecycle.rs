@@ -1,8 +1,10 @@
 //! Suspension, lost slots and settings.
 
-use lakebed_lake_spec::State;
+use std::time::Duration;
+
+use lakebed_lake_spec::{Format, State};
 use lakebed_pgtest::{Installation, Stop, run, wait_until};
-use lakebed_s3test::{BUCKET, S3Server};
+use lakebed_s3test::{BUCKET, Fault, FaultyProxy, MemoryS3, S3Server};
 
 use crate::world::World;
 
@@ -90,6 +92,36 @@ fn tables_are_copied_again_whenever_changes_may_have_been_skipped() {
         world.assert_notice("t", reason);
     }
     world.verify();
+}
+
+#[test]
+fn a_backlog_takes_few_commits_in_a_slow_store() {
+    let (mut world, s3) = (World::new(&Installation::default_15()), MemoryS3::start());
+    let proxy = FaultyProxy::start(&s3.address);
+    world.spec.location = S3Server::store(&proxy.address, "lake");
+    world.spec.formats = vec![Format::Delta];
+    world.sql("create table t (id int primary key)");
+    world.start(&["t"]);
+    world.settle();
+    // Each commit takes longer than the interval.
+    proxy.set(
+        |request| match request.method == "PUT" && request.target.contains("_delta_log/") {
+            true => Fault::Slow(Duration::from_millis(200)),
+            false => Fault::None,
+        },
+    );
+    let commits = || proxy.seen().iter().filter(|it| it.1 != Fault::None).count();
+    world.kill();
+    world.sql("do $$ begin for id in 1..20000 loop insert into t values (id); commit; end loop; end $$");
+    world.spawn();
+    world.until("all rows", |status| {
+        assert!(commits() < 100, "{status:#?}");
+        status
+            .tables
+            .first()
+            .is_some_and(|table| table.rows == Some(20_000))
+    });
+    assert!(commits() > 0);
 }
 
 #[test]
