@@ -318,6 +318,10 @@ pub async fn run(args: UpArgs, as_json: bool) -> anyhow::Result<()> {
         // No failing status: systemd would restart a service that `lakebed down` has stopped.
         Some(failure) if socket.report(failure) => eprintln!("error: {failure}"),
         Some(failure) => return result.and(Err(anyhow::anyhow!("{failure}"))),
+        // Ctrl-C during a start is no failure, but the success of `lakebed down` means that the store is complete.
+        None if !accepts_changes && tenant::was_created(&directory) => {
+            socket.report(backup::UNCHECKED);
+        }
         None => {}
     }
     result.map(|_| ())

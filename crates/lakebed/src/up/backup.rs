@@ -14,6 +14,10 @@ use lakebed_proto::v1;
 const TIMEOUT: Duration = Duration::from_secs(15);
 const POLL: Duration = Duration::from_millis(100);
 
+/// The error for a stop during the start.
+pub const UNCHECKED: &str = "it was not ready yet, so object storage may lack what an earlier crash or failed stop has left out; \
+                             keep the data directory";
+
 /// The tier's store, if it is a directory. A daemon that starts would create a missing one anew.
 pub struct Objects(Option<BlobStore>);
 
@@ -40,7 +44,9 @@ impl Objects {
     /// The error for the user, if the directory is no longer the one that was opened.
     pub async fn failure(&self) -> Option<String> {
         let error = self.0.as_ref()?.size("control").await.err()?;
-        Some(error.to_string())
+        Some(format!(
+            "{error}; it may lack the newest commits until the next start"
+        ))
     }
 }
 

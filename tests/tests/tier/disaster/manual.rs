@@ -19,6 +19,7 @@ impl Arguments {
 pub(crate) struct Manual {
     pub plan: Arguments,
     pub recover: Arguments,
+    pub copy_local: Arguments,
     pub clear_local: Arguments,
     pub recover_local: Arguments,
     pub accept_loss: Arguments,
@@ -58,6 +59,7 @@ impl Manual {
         let manual = Manual {
             plan: next("lakebed"),
             recover: next("lakebed"),
+            copy_local: next("cp"),
             clear_local: next("find"),
             recover_local: next("lakebed"),
             accept_loss: next("lakebed"),

@@ -25,6 +25,24 @@ fn a_local_tier_recovers_from_its_objects_and_grows_to_three() {
 
     let manual = Manual::with(&[("/srv/tier", directory.to_str().unwrap())]);
     let key = fs::read(directory.join("mask.key")).unwrap();
+    run(Command::new("cp").args(manual.copy_local.and(&[])));
+
+    // Without its controller's state, it does not get ready.
+    fs::remove_dir_all(directory.join("controller")).unwrap();
+    let log = home.path().join("log");
+    let mut command = up_command(&directory, port);
+    let child = command.stderr(fs::File::create(&log).unwrap()).spawn().unwrap();
+    let up = Up {
+        child,
+        connection: String::new(),
+    };
+    wait_until("up to wait", || {
+        fs::read_to_string(&log).unwrap().contains("stays up")
+    });
+    let error = failed_stop(&directory);
+    assert!(error.contains("was not ready yet"), "{error}");
+    drop(up);
+
     run(Command::new("find").args(manual.clear_local.and(&[])));
     std::thread::scope(|scope| {
         scope.spawn(|| {
