@@ -18,7 +18,7 @@ const POLL: Duration = Duration::from_millis(100);
 pub const UNCHECKED: &str = "it was not ready yet, so object storage may lack what an earlier crash or failed stop has left out; \
                              keep the data directory";
 
-/// The tier's store, if it is a directory. A daemon that starts would create a missing one anew.
+/// The tier's store, if it is a directory. A daemon that starts would create a missing one again.
 pub struct Objects(Option<BlobStore>);
 
 impl Objects {

@@ -86,7 +86,7 @@ fn a_local_tier_recovers_from_its_objects_and_grows_to_three() {
     let [objects, aside] = [directory.join("objects"), home.path().join("aside")];
     fs::rename(&objects, &aside).unwrap();
     up.sql("create table u as select 9 n");
-    // The controller opens the store anew for this.
+    // The controller reopens the store for this.
     let error = refused(Command::new(build_dir().join("lakebed")).args(["audit", &dir]));
     assert!(error.contains("directory does not exist"), "{error}");
     let error = failed_stop(&directory);
